@@ -218,7 +218,7 @@ class SimulatedServers(Servers):
 
 
 class TaskClient(GroupClient):
-    """Adds the task to `unwaiting` if it begins a write without blocking. `batch_writes` is that of `simulate`."""
+    """Adds the task to `unwaiting` if it may continue before a write ends. `batch_writes` is that of `simulate`."""
 
     def __init__(self, unwaiting: set[str], batch_writes: bool, label: str, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -234,7 +234,8 @@ class TaskClient(GroupClient):
     def _enqueue(self, operation: Operation) -> None:
         super()._enqueue(operation)
         if operation.kind is OperationKind.COMMAND and not (self._is_direct or self.is_own_thread):
-            self._unwaiting.add(self._label)
+            if not (isinstance(operation.waiter, asyncio.Future) and cast("Any", operation.waiter.get_loop()).is_alone):
+                self._unwaiting.add(self._label)
             if not self._batch_writes:
                 self._wake()
                 cast("SimulatedRuntime", self.runtime).wait_until(lambda: operation.outcome is not None, None)

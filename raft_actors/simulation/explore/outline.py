@@ -34,7 +34,7 @@ class Outline:
     crash_points: dict[tuple[int, str], object] = field(default_factory=dict)
     """The line of code at each point that `explore` defines, by its microsecond and task. With the drivers'."""
     missed_crash_points: dict[str, Place | None] = field(default_factory=dict)
-    """By task: a line that changes the outside world, in a turn with two such changes."""
+    """By task: a line that changes the outside world, and has no wait between it and the next change or the end."""
     unreadable: type | None = None
     """The class of a part of the outside world whose changes cannot be seen."""
     unwaiting_tasks: set[str] = field(default_factory=set)
@@ -65,9 +65,9 @@ class _Watcher:
         sim._recorder.on_operation_end = self._note_operation
         sim._time.on_process_start = self._note_start
         sim._ray.on_reply = self._note_reply
-        self._outside = OutsideChanges(sim._ray.outside)
+        self._outside = OutsideChanges(sim._ray.outside, sim._time.note_misuse)
         sim._time.on_turn_begin, sim._time.on_turn_end = self._outside.begin_turn, self._note_turn
-        sim._time.trace_tasks = self._outside.trace
+        sim._time.on_first_turn = self._outside.follow
         self._callers: set[str] = set()
         self._effects: object = (0, None)
 
@@ -87,9 +87,10 @@ class _Watcher:
 
     def _note_turn(self, task: str) -> None:
         self._outside.check()
-        if not self._is_done and len(places := self._outside.places) > 1:
-            self._outline.missed_crash_points.setdefault(task, places[0] or places[1])
-        if (effects := (self._sim._ray.call_count, self._outside.state)) != self._effects:
+        places = self._outside.places
+        if not self._is_done and (len(places) > 1 or (places and self._sim._tasks[task].has_ended)):
+            self._outline.missed_crash_points.setdefault(task, places[0] or places[-1])
+        if (effects := (self._sim._ray.call_count, self._outside.state)) != self._effects or places:
             self._effects = effects
             self._sim._time.after(1, self._note_crash_point, task)
 
@@ -129,6 +130,7 @@ class _Watcher:
         if self._is_done:
             return
         self._is_done = True
+        self._outside.stop()
         sim, outline = self._sim, self._outline
         outline.length_s = sim.now_s - self._began_us / 1e6
         outline.members = len(sim._world.genesis.configuration.members)
@@ -153,7 +155,7 @@ def first_run(calm: Trial, applied: AppliedCommands) -> tuple[TrialResult, Outli
         finally:
             watcher.finish()
 
-    result = replace(calm, scenario=observed).run()
+    result = replace(calm, scenario=observed).run(is_exact=True)
     if any(row["kind"] != SKEW_CLOCK for row in result.sim.faults.faults()) or result.sim._injector.list_count:
         raise ConfigError(
             "the scenario injects faults itself, which explore could neither vary nor shrink: remove those calls, "
@@ -198,12 +200,13 @@ def _require_targets(outline: Outline, sim: Simulation[Any]) -> None:
         raise ConfigError(
             f"an object of sim.outside is or holds a {kind.__module__}.{kind.__qualname__}, whose changes explore "
             "cannot see, so no kill would follow them: let a list or a dict stand for it, or wrap it in a class whose "
-            "__getstate__ returns its content. Keep a path that is only data as str(path)"
+            "__getstate__ returns its content"
         )
     for task, place in outline.missed_crash_points.items():
         if task not in outline.drivers:
             raise ConfigError(
-                f"the task {task!r} changes the outside world twice without waiting, near {place}, so no kill could "
-                "come between the changes: call time.sleep(0) after the first. If they are one atomic step, make both "
-                "in a method of the object that you pass to sim.outside"
+                f"the task {task!r} changes the outside world twice without waiting, near {place}, or returns right "
+                "after a change, so no kill could come in between: call time.sleep(0) after the first change. If two "
+                "are one atomic step, make both in a method of an object that you pass to sim.outside. Files that the "
+                "scenario or its tasks write belong to the outside world"
             )

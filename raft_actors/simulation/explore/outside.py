@@ -1,4 +1,4 @@
-"""Follows the tasks line by line, to see where they change an object of `sim.outside`.
+"""Follows the tasks line by line, to see where they change the outside world: files, and `sim.outside` objects.
 
 A kill lands only while a task waits, so a search could not try a crash between two changes in one turn. Only the first
 run is traced, so that a debugger works in all others.
@@ -12,12 +12,13 @@ import traceback
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
-from pathlib import Path
 from types import FrameType, MappingProxyType
 from typing import Any, Final
 
+from raft_actors.simulation.explore import files
 from raft_actors.simulation.places import Place, is_users
 from raft_actors.simulation.tasks.variables import CACHE, FUNCTION_ATTRIBUTES, Variables, pickled_parts
+from raft_actors.simulation.threads import this_thread
 
 CHECKS_PER_STEP: Final = 3
 """From one line to another, in one turn. Each check pickles the outside world, which would make a long loop slow."""
@@ -36,23 +37,29 @@ class _OutsideWorld(Variables):
 
     def _state_of_object(self, thing: Any, kind: type) -> list[Any]:
         if str(kind.__module__).partition(".")[0] not in STATELESS:
-            if not issubclass(kind, Path):  # its state is on the disk
-                with suppress(Exception):
-                    return list(thing.items()) if kind is MappingProxyType else pickled_parts(thing)
+            with suppress(Exception):
+                return list(thing.items()) if kind is MappingProxyType else pickled_parts(thing)
             self.unreadable = self.unreadable or kind
         return [id(thing)]
 
 
 class OutsideChanges:
-    """A line counts as one change, and so does a call of an outside object's own method."""
+    """A line counts as one change, and so does a call of an outside object's own method.
 
-    def __init__(self, outside: Mapping[int, object]) -> None:
-        self._outside = outside
+    `scope` is the `note_misuse` of the threads whose files count.
+    """
+
+    def __init__(self, outside: Mapping[int, object], scope: object) -> None:
+        self._outside, self._files = outside, dict[str, object]()
+        self.stop = files.watch(scope, self._add_file)
         self.unreadable: type | None = None
         """The class of a part of the outside world whose changes cannot be seen."""
 
     def begin_turn(self) -> None:
         self.state, self._steps = self._read(), Counter[object]()
+        self._read_files()
+        self._emptied: set[str] = set()
+        """The files that this turn has created or truncated. Filling one is part of the same change."""
         members = [each for thing in self._outside.values() for _, each in inspect.getmembers_static(thing)]
         wrappers = [each for each in members if type(each) in (staticmethod, classmethod, property)]
         members += [getattr(each, name, None) for each in wrappers for name in FUNCTION_ATTRIBUTES]
@@ -61,8 +68,19 @@ class OutsideChanges:
         self.places: list[Place | None] = []
         """The line of each change in this turn; None for the line at which the turn has begun."""
 
-    def trace(self, frame: FrameType, event: str, _: object) -> Any:
-        """For `sys.settrace`."""
+    def follow(self) -> None:
+        """Traces this task's thread from now on, if there is an outside world."""
+        if (self._outside or self._files) and this_thread.task and sys.gettrace() != self._trace:
+            sys.settrace(self._trace)
+            for frame, _ in reversed(list(traceback.walk_stack(inspect.currentframe()))):
+                frame.f_trace = self._trace(frame, "call", None)
+
+    def _add_file(self, path: str) -> None:
+        if path not in self._files:
+            self._files[path] = files.state_of(path)
+        self.follow()
+
+    def _trace(self, frame: FrameType, event: str, _: object) -> Any:
         if event == "call" and (
             not is_users(sys.modules.get(frame.f_globals.get("__name__", "")))
             or any(each.f_code in self._methods for each, _ in traceback.walk_stack(frame))
@@ -73,17 +91,25 @@ class OutsideChanges:
         if self._steps[self._line, line] <= CHECKS_PER_STEP:
             self.check()
         self._line = line
-        return self.trace
+        return self._trace
 
     def check(self) -> None:
         """Must also follow each turn, whose last line may have made a change before it waits."""
-        if (state := self._read()) != self.state:
+        state, changed = self._read(), self._read_files()
+        if state != self.state or changed - self._emptied:
             self.state = state
             self.places.append(self._line)
+        self._emptied = {path for path in self._emptied | changed if self._files[path] == files.EMPTY}
+
+    def _read_files(self) -> set[str]:
+        """Returns the paths of those that have changed."""
+        changed = {path: now for path, old in list(self._files.items()) if (now := files.state_of(path)) != old}
+        self._files |= changed
+        return set(changed)
 
     def _read(self) -> object:
-        state = (world := _OutsideWorld({})).read(self._outside) if self._outside else None
-        if state is not None:  # a string never changes, so it can only name something that does
-            is_name = any(isinstance(each, str) for each in self._outside.values())
-            self.unreadable = self.unreadable or world.unreadable or (str if is_name else None)
+        if not self._outside:
+            return None
+        state = (world := _OutsideWorld({})).read(self._outside)
+        self.unreadable = self.unreadable or world.unreadable
         return state

@@ -45,10 +45,10 @@ def explore(
     """Runs a scenario in many simulations under random faults, and shrinks the first failure to the fewest faults.
 
     A first run has no faults, and shows the scenario's *crash points*: the moments before and after each write, remote
-    call and reply of a task or an actor, and after each change of an object of `sim.outside`. If writes leave in
-    batches, a run with `batch_writes=False` adds the points between them. Every other run tries a kill at the next
-    point. The remaining runs cut clients off; kill and pause the tasks; kill, pause and separate members; slow down
-    disks; lose, repeat and reorder messages; and stall tasks briefly, to reorder their calls. Each fault ends by
+    call and reply of a task or an actor, and after each change of a file or of an object of `sim.outside`. If writes
+    leave in batches, a run with `batch_writes=False` adds the points between them. Every other run tries a kill at the
+    next point. The remaining runs cut clients off; kill and pause the tasks; kill, pause and separate members; slow
+    down disks; lose, repeat and reorder messages; and stall tasks briefly, to reorder their calls. Each fault ends by
     itself. Most runs take frequent snapshots, unless `config` sets `snapshot_log_bytes`.
 
     Any error that leaves the scenario is a failure, and so is a member that was stopped for its state or for its
@@ -91,7 +91,7 @@ def explore(
             a Ray call is outside a task, or is not simulated. Or Ray's tasks and actors neither call the store nor end
             a call before `heal`. Or a task changes its argument, its closure or a variable of your module that
             `sim.outside` has not wrapped, or changes the outside world twice without waiting. Or an outside object
-            hides its changes, as a file does. Or the scenario fails with `batch_writes=False`.
+            hides its changes, as an open file does. Or the scenario fails with `batch_writes=False`.
     """
     __tracebackhide__ = True  # pytest then shows the user's line
     runs, seed = plain(runs), plain(seed)

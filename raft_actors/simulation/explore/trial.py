@@ -52,22 +52,30 @@ class Trial:
             arguments.setdefault("time_limit_s", round(work_s + sum(each[1] for each in self.faults)) + SPARE_S)
         return arguments
 
-    def run(self, record_dir: str | None = None) -> TrialResult:
+    def run(self, record_dir: str | None = None, *, is_exact: bool = False) -> TrialResult:
         """Does what the code of a `Counterexample` does. Raises what `simulate` raises, and Ctrl-C.
 
         Raises `ConfigError` if some of the scenario's code has escaped the simulation, since no fault could hit that.
+        `is_exact` is that of `Variables`.
         """
         outer_state = random.getstate()
         try:
             random.seed(self.seed)
             seeded_state = random.getstate()
-            result = self._simulate(record_dir)
+            result = self._simulate(record_dir, is_exact)
+            ray, tasks = result.sim._ray, result.sim._tasks
+            killed = [each for each in sorted(ray.variables.suspects - ray.drivers) if tasks[each].processes[1:]]
+            if is_exact:
+                ray.variables.require_unchanged_closures(killed)
+            elif killed:  # another task may have made the change
+                self.run(is_exact=True)
             return result._replace(has_drawn=random.getstate() != seeded_state)
         finally:
             random.setstate(outer_state)
 
-    def _simulate(self, record_dir: str | None) -> TrialResult:
+    def _simulate(self, record_dir: str | None, is_exact: bool) -> TrialResult:
         sim = simulate(**self.arguments, record_dir=record_dir)
+        sim._ray.variables.is_exact = is_exact
         if self.faults:
             sim.faults._play_random(self.faults)
         error, ended_s = None, 0.0
@@ -84,8 +92,6 @@ class Trial:
             error = failure
         if (misuse := sim._time.misuse) is not None:
             raise ConfigError(f"the scenario cannot be explored: {misuse}") from misuse
-        restarted = [label for label, task in sim._tasks.items() if task.processes[1:]]
-        sim._ray.variables.require_unchanged_closures(each for each in restarted if each not in sim._ray.drivers)
         stopped = None if error is None else member_failure(sim._world)
         return TrialResult(self, sim, ended_s, error, stopped)
 

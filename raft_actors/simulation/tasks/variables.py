@@ -49,8 +49,14 @@ class Variables(pickle.Pickler):
         """The functions and the arguments of `Simulation.task`."""
         self._arguments: list[tuple[str, int, object]] = []
         """Each task's arguments, as a named variable for the queue of `read`."""
-        self._closures: dict[str, bool] = {}
-        """By the name of each task's closure: whether it has changed. A driver may collect results there."""
+        self._closures: dict[str, str] = {}
+        """The label of each task of `Simulation.task`, by the name of its closure."""
+        self._turns: set[str] = set()
+        """Those of them that have had a turn since the last check."""
+        self.suspects: set[str] = set()
+        """Those whose closure has changed between two checks, with a turn of theirs in between."""
+        self.is_exact = False
+        """Whether a check separates the turns of any two of them. It is slow, but no task is suspected for another."""
         self.caches: dict[tuple[Any, str], Any] = {}
         """By module or class, and name."""
         self.is_check_due = False
@@ -62,32 +68,37 @@ class Variables(pickle.Pickler):
         passed += [each.__self__ for each in passed if isinstance(each, MethodType)]
         values = [each for each in passed if not isinstance(each, FunctionType | MethodType | functools.partial)]
         self._arguments += [(f"an argument of the task {label!r}", 0, values), (CLOSURE.format(label), 0, passed)]
-        self._closures[CLOSURE.format(label)] = False
+        self._closures[CLOSURE.format(label)] = label
         self._roots += passed
         self.is_check_due = True
 
-    def before_turn(self, own: dict[tuple[Any, str], Any]) -> None:
+    def before_turn(self, label: str, own: dict[tuple[Any, str], Any]) -> None:
         """`own` has the variables of which the process has its own value. It gets the caches that it lacks."""
+        turn = {label}.intersection(self._closures.values())
+        self.is_check_due |= self.is_exact and bool(turn and self._turns - turn)
         if self.is_check_due or (this_thread.note_misuse and not self._hashes):
             self._hashes, self.is_check_due = self.check() or self.read(self._roots), False
-        fresh = functools.cache(lambda cache: functools.lru_cache(**cache.cache_parameters())(cache.__wrapped__))
-        own.update({key: fresh(cache) for key, cache in self.caches.items() if key not in own})
+        self._turns |= turn
+        if lacking := [key for key in self.caches if key not in own]:
+            fresh = functools.cache(lambda cache: functools.lru_cache(**cache.cache_parameters())(cache.__wrapped__))
+            own.update({key: fresh(self.caches[key]) for key in lacking})
 
     def check(self) -> dict[tuple[str, int], bytes]:
         """Tells a search of any change since the last check. The scenario may then change what it likes."""
         before, self._hashes = self._hashes, {}
         for key, found in (hashes := self.read(self._roots) if before and this_thread.note_misuse else {}).items():
             if key[0] and before.get(key, found) != found and this_thread.note_misuse:
-                if key[0] in self._closures:
-                    self._closures[key[0]] = True
-                else:
+                if key[0] not in self._closures:
                     this_thread.note_misuse(ConfigError(CHANGED.format(key[0])))
+                elif self._closures[key[0]] in self._turns:
+                    self.suspects.add(self._closures[key[0]])
+        self._turns.clear()
         return hashes
 
-    def require_unchanged_closures(self, tasks: Iterable[object]) -> None:
+    def require_unchanged_closures(self, tasks: Iterable[str]) -> None:
         """Raises `ConfigError`. Only the end of a run shows which tasks are drivers, so `check` cannot do that."""
-        for name in filter(self._closures.get, map(CLOSURE.format, tasks)):
-            raise ConfigError(f"the scenario cannot be explored: {CHANGED.format(name)}")
+        for task in filter(self.suspects.__contains__, tasks):
+            raise ConfigError(f"the scenario cannot be explored: {CHANGED.format(CLOSURE.format(task))}")
 
     def read(self, roots: object) -> dict[tuple[str, int], bytes]:
         """Returns a hash for each variable's name and namespace. A value without a name only leads to others."""

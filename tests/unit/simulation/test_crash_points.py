@@ -283,6 +283,7 @@ class TestCrashPoints:
             if not done.exists():
                 kv.connect(timeout_s=None).put("a", 1)
                 done.touch()
+                time.sleep(0)
 
         def scenario(sim: Sim) -> None:
             sim.gather(sim.task(work))

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import importlib
 import io
 import itertools
 import logging
 import queue
 import re
 import sqlite3
+import sys
+import tempfile
 import threading
 import time
 from abc import ABC
@@ -109,7 +112,9 @@ class TestWrites:
         async def work() -> None:
             await kv.connect(timeout_s=None).aio.put("a", 1)
 
-        assert explore(lambda sim: sim.gather(sim.task(work)), members=1, runs=1)["crash_points"] == 2
+        with mock.patch.object(search, "first_run", wraps=first_run) as first_runs:
+            assert explore(lambda sim: sim.gather(sim.task(work)), members=1, runs=1)["crash_points"] == 2
+        assert first_runs.call_count == 1
 
 
 def order(remembered: dict[str, int]) -> None:
@@ -194,6 +199,28 @@ class TestClosures:
 
         assert explore(scenario, members=1, runs=2)["drivers_never_killed"] == ["main"]
 
+    @pytest.mark.parametrize("changer", ["driver", "worker", "restarted worker"])
+    def test_only_a_change_by_the_killed_task_itself_is_rejected(self, changer: str) -> None:
+        def scenario(sim: Sim) -> None:
+            results = list[object]()
+
+            def work() -> None:
+                starts = kv.connect(timeout_s=None).counter("starts").add()
+                if changer == ("worker" if starts == 1 else "restarted worker"):
+                    results.append(0)
+
+            def main() -> None:
+                results.append("before it uses Ray")
+                results.append(ray.get(ray.put(7)))
+
+            sim.gather(sim.task(work, label="work"), sim.task(main))
+
+        if changer == "driver":
+            assert explore(scenario, members=1, runs=4)["crash_points_tried"] == 2
+        else:
+            with pytest.raises(ConfigError, match="closure or the partial of the task 'work'"):
+                explore(scenario, members=1, runs=4)
+
 
 class Ledger(ABC):  # noqa: B024
     """Has what a plain object may hold beside its data."""
@@ -216,10 +243,10 @@ class Ledger(ABC):  # noqa: B024
 
 
 class TestOutside:
-    @pytest.mark.parametrize("kind", ["Connection", "TextIOWrapper", "Path", "str", "SimpleQueue", "part"])
+    @pytest.mark.parametrize("kind", ["Connection", "TextIOWrapper", "SimpleQueue", "part"])
     def test_what_hides_its_changes_is_rejected_unless_no_task_is_killed(self, kind: str, tmp_path: Path) -> None:
-        with closing(sqlite3.connect(":memory:")) as database, (path := tmp_path / "ledger").open("w") as file:
-            things = {"Connection": database, "TextIOWrapper": file, "Path": path, "str": str(path)}
+        with closing(sqlite3.connect(":memory:")) as database, (tmp_path / "ledger").open("w") as file:
+            things = {"Connection": database, "TextIOWrapper": file}
             thing = (things | {"SimpleQueue": queue.SimpleQueue(), "part": SimpleNamespace(files=[file])})[kind]
             with pytest.raises(ConfigError, match=rf"holds a \S*{kind.replace('part', 'Wrapper')}, .*__getstate__"):
                 run_without_faults(lambda sim: (sim.outside(thing), sim.gather(sim.task(lambda: order({})))))
@@ -243,6 +270,101 @@ class TestOutside:
 
         with pytest.raises(Counterexample, match="paid twice"):
             explore(scenario, members=1, runs=6)
+
+
+def append(path: str, line: str) -> None:
+    with open(path, "a") as file:
+        file.write(line)
+
+
+def insert(path: str, line: str) -> None:
+    with closing(sqlite3.connect(f"file:{path}?mode=rwc", uri=True)) as database:
+        database.executescript(f"CREATE TABLE IF NOT EXISTS ledger (line); INSERT INTO ledger VALUES ('{line}')")
+
+
+def text_of(path: str) -> str:
+    return Path(path).read_text("latin-1") if Path(path).exists() else ""
+
+
+class Book:
+    def add(self, path: str, line: str) -> None:
+        append(f"{path}.new", text_of(path) + line)
+        Path(f"{path}.new").replace(path)
+
+
+def paying(folder: Path, work: Callable[[str, Book], object]) -> Callable[[Sim], None]:
+    def pay(path: str, book: Book) -> None:
+        kv.connect(timeout_s=None).get("began")
+        if "receipt" not in text_of(path):
+            work(path, book)
+
+    def scenario(sim: Sim) -> None:
+        path = f"{tempfile.mkdtemp(dir=folder)}/ledger"
+        sim.gather(sim.task(pay, path, sim.outside(Book()) if work is in_a_method else Book()))
+        assert text_of(path).count("payment") <= 1, "paid twice"
+
+    return scenario
+
+
+def in_two_steps(add: Callable[[str, str], object], path: str, *_: object) -> None:
+    for line in ("payment", "receipt"):
+        add(path, line)
+        time.sleep(0)
+
+
+def in_a_method(path: str, book: Book) -> None:
+    in_two_steps(book.add, path)
+
+
+def kept_open(path: str, _: Book, wait: Callable[[], object] = lambda: time.sleep(0)) -> None:
+    with open(path, "ab", buffering=0) as file:
+        file.write(b"payment")
+        wait()
+        file.write(b"receipt")
+    time.sleep(0)
+
+
+class TestFiles:
+    @pytest.mark.parametrize(
+        "work",
+        [functools.partial(in_two_steps, append), functools.partial(in_two_steps, insert), in_a_method, kept_open],
+    )
+    def test_a_kill_follows_each_change_and_the_code_repeats_it(self, work: Any, tmp_path: Path) -> None:
+        with pytest.raises(Counterexample, match="paid twice") as raised:
+            explore(scenario := paying(tmp_path, work), members=1, runs=4)
+        with pytest.raises(AssertionError, match="paid twice"):
+            exec(raised.value.code, {"scenario": scenario})
+
+    @pytest.mark.parametrize(
+        "work",
+        [
+            functools.partial(kept_open, wait=lambda: None),
+            lambda path, book: (book.add(path, "payment"), time.sleep(0)),  # the book is no outside object
+            lambda path, _: Path(path).touch(),
+            lambda path, _: Path(f"{path}s").mkdir(),
+        ],
+    )
+    def test_a_change_that_no_kill_could_follow_is_rejected(self, work: Any, tmp_path: Path) -> None:
+        with pytest.raises(ConfigError, match=r"test_false_passes\.py.*time\.sleep\(0\)"):
+            run_without_faults(paying(tmp_path, work))
+
+    def test_one_write_passes(self, tmp_path: Path) -> None:
+        scenario = paying(tmp_path, lambda path, _: (append(path, "payment, receipt"), time.sleep(0)))
+        assert explore(scenario, members=1, runs=2)["crash_points"] == 1
+
+    def test_imports_logs_and_prints_are_no_changes(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        (tmp_path / "imported_late.py").touch()
+        monkeypatch.syspath_prepend(tmp_path)
+        monkeypatch.setattr(sys, "dont_write_bytecode", False)
+
+        def work(*_: object) -> None:
+            del sys.modules[importlib.import_module("imported_late").__name__]
+            with closing(logging.FileHandler(tmp_path / "log")) as handler:
+                for _line in range(2):
+                    handler.handle(logging.makeLogRecord({}))
+                    print("working", flush=True)
+
+        assert explore(paying(tmp_path, work), members=1, runs=1)["crash_points"] == 0
 
 
 def test_a_database_in_a_closure_is_rejected() -> None:
