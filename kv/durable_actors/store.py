@@ -86,7 +86,7 @@ __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
     "discard_coroutine",  # a user's sync function may have returned a coroutine
     "before_exit",  # a dispatcher ends while the client still works
     # Commits.
-    "unreserved",  # only durable actors write under `.durable/`
+    "unreserved",  # only durable actors write under `.durable/`, and no user's lock fences them
     "EncodedCommit",  # the commits of several entities are joined, and may use the overdraft
     "Expiring",  # some keys of a commit have a TTL
     "add_changes",  # a commit with queue items is a transaction
@@ -258,8 +258,9 @@ class Expiring(NamedTuple):
 
 
 def unreserved(store: Client) -> Client:
-    """Returns a view of the client whose `commit` may write under `.durable/`, which a user's call may not."""
-    return store._unreserved()
+    """Returns the view of a client through which durable actors write. Unlike a user's calls, its calls may write under
+    `.durable/`, and no lock fences them."""
+    return store._for_add_on()._unreserved()
 
 
 def add_changes(transaction: Transaction, changes: Mapping[str, Any]) -> None:
@@ -321,8 +322,8 @@ class EncodedCommit:
             conditions.append((ConditionKind.RANGE_IS, prefix, Scanned(None, None, key_count=0, newest=0)))
         request = store._requests.commit_encoded(
             conditions, self.changes, otherwise={}, found={}, leases={}, ttls_ms=self.ttls_ms
-        ).fenced(None)
-        return store._calls.wait(store._requests.overdrawing(request, may_overdraw=may_overdraw))
+        )
+        return store._for_add_on()._calls.wait(store._requests.overdrawing(request, may_overdraw=may_overdraw))
 
 
 def add_conditions(transaction: Transaction, versions: Mapping[str, int]) -> None:

@@ -135,7 +135,7 @@ class Consumer:
             raise failures.exceptions[0] from None
         finally:
             with contextlib.suppress(RaftActorsError):
-                await store.delete(self._report_key, fence=None, timeout_s=FAREWELL_S)
+                await store.delete(self._report_key, timeout_s=FAREWELL_S)
 
     async def _claim(self, context: ConsumerContext, queue: kv.types.AsyncQueue, group: asyncio.TaskGroup) -> NoReturn:
         """Claims as many tasks as there are free slots, and starts them. Cancelling this coroutine interrupts the wait
@@ -163,7 +163,7 @@ class Consumer:
         return await with_retries(
             self._failures,
             "the consumer cannot claim a task",
-            lambda: queue.claim_many(count, ttl_s=ttl_s, fence=None, timeout_s=WAIT_S),
+            lambda: queue.claim_many(count, ttl_s=ttl_s, timeout_s=WAIT_S),
         )
 
     def _start(self, context: ConsumerContext, item: ClaimedItem) -> tuple[ClaimedTask, asyncio.Task[None]]:
@@ -181,7 +181,7 @@ class Consumer:
             report = {"concurrency": self._handlers.concurrency, "running": len(self._running), **context.counts}
             if report != written or loop.time() >= due_s:
                 with self._failures.attempt("the consumer cannot write its status report to the store"):
-                    await context.store.put(self._report_key, report, ttl_s=ttl_s, fence=None)
+                    await context.store.put(self._report_key, report, ttl_s=ttl_s)
                     written, due_s = report, loop.time() + ttl_s / 3
             await asyncio.sleep(REPORT_S)
 

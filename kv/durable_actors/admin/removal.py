@@ -28,7 +28,7 @@ from raft_actors.kv.durable_actors.commit.staging import in_batches
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage
 from raft_actors.kv.durable_actors.process.advice import LOG
-from raft_actors.kv.durable_actors.store import connect_again
+from raft_actors.kv.durable_actors.store import connect_again, unreserved
 from raft_actors.kv.errors import Conflict
 
 DELETION_ATTEMPTS: Final = 10
@@ -40,7 +40,7 @@ class StateRemoval:
     def __init__(self, store: Client, key: str, *, keeps_received: bool) -> None:
         """Changes nothing. `store`: a client that opens no pickle. `keeps_received`: whether the messages of other
         senders stay. Those that are committed after this moment always stay, for the next state under this key."""
-        self._store = store
+        self._store = unreserved(store)
         self._key = key
         keys = ActorKeys(key)
         self._keys = keys
@@ -64,7 +64,7 @@ class StateRemoval:
         if_absent = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
         # The actor may have added keys between the first scan and step 2, so even a small state is scanned again.
         for batch in self._removals(name for name in self._received if name not in self.first_commit):
-            removal = self._store.commit(compare=if_absent, then=batch | {keys.guard: MISSING}, fence=None)
+            removal = self._store.commit(compare=if_absent, then=batch | {keys.guard: MISSING})
             if not removal.held:
                 break  # a start or a copy has made a new state here, and removes the old state's keys itself
             self._log_lost(removal.versions)
@@ -98,7 +98,7 @@ def delete_actor_state(store: Client, key: str) -> bool:
         if timing_of(store, key).wait_s:  # whether an actor of this state may hold a lease
             removed = _commit_after_lease(store, key, removal.first_commit)
         else:
-            removed = store.commit(then=removal.first_commit, fence=None).versions
+            removed = unreserved(store).commit(then=removal.first_commit).versions
         removal.finish(removed)
     return bool(removed[ActorKeys(key).manifest])
 

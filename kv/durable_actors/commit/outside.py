@@ -34,6 +34,7 @@ from raft_actors.kv.durable_actors.store import (
     read_together,
     time_of_day_s,
     timeout_of,
+    unreserved,
 )
 from raft_actors.kv.errors import Conflict, VersionMismatch
 from raft_actors.kv.types import Versioned
@@ -95,7 +96,7 @@ class OutsideWriter:
     def __init__(self, store: Client, key: str, *, waits_for_mark: bool = True) -> None:
         """Changes nothing. `waits_for_mark`: False if this writer may overwrite another writer's mark at once."""
         self.keys: Final = ActorKeys(key)
-        self._store = store
+        self._store = unreserved(store)
         self._timing = timing_of(store, key)
         # Suppose that a dead writer has left a mark, and the client's timeout is below `ABANDONED_S`. Each new attempt
         # watches the mark afresh, so every attempt would time out. So a mark counts as abandoned after at most half of
@@ -144,7 +145,7 @@ class OutsideWriter:
     def transaction(self) -> Iterator[Transaction]:
         """Like `commit`, for changes that depend on reads."""
         self._timing.sleep_until(self._lease_end_s)
-        with self._store.transaction(fence=None) as transaction:
+        with self._store.transaction() as transaction:
             add_conditions(transaction, self.required_versions)
             yield transaction
         self.required_versions |= {

@@ -19,7 +19,7 @@ from raft_actors.kv.durable_actors.head import ActorHead
 from raft_actors.kv.durable_actors.layout import ActorNotes, LoggedWarning
 from raft_actors.kv.durable_actors.process import advice
 from raft_actors.kv.durable_actors.state.changes.attributes import WHOLE
-from raft_actors.kv.durable_actors.store import attributes_of, unreserved
+from raft_actors.kv.durable_actors.store import attributes_of
 
 WARNINGS_KEPT: Final = 20
 TEXT_CHARACTERS_MAX: Final = 1000
@@ -105,4 +105,4 @@ def _write(current: CurrentInstance, unsaved: dict[str, str], warnings: dict[str
     notes = ActorNotes(unsaved, _latest(stored.warnings | warnings))
     if notes != stored:
         conditions = [version_of(keys.manifest) == manifest.version, version_of(keys.head) > 0]
-        unreserved(store).commit(compare=conditions, then={keys.notes: notes.encode(head.actor)}, fence=None)
+        store.commit(compare=conditions, then={keys.notes: notes.encode(head.actor)})

@@ -24,7 +24,7 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raft_actors.kv import Client, Config
-from raft_actors.kv.durable_actors.store import CRASH_TEST_PREFIX
+from raft_actors.kv.durable_actors.store import CRASH_TEST_PREFIX, unreserved
 from raft_actors.kv.durable_actors.survival.driver import RunOrder, ScenarioEnding
 from raft_actors.kv.durable_actors.survival.leftovers import CLEAN_UP_S, clear_job, remove_abandoned_stores
 from raft_actors.kv.durable_actors.survival.monitor import CrashMonitor, CrashPoint, RunNotes
@@ -154,16 +154,17 @@ class ScenarioRunner:
     def _start_store(self) -> None:
         self._store_stack.close()
         self._store_stack.enter_context(ray_store(self._name, config=self._config, members=1))
-        self._store = self._store_stack.enter_context(Client(self._name, timeout_s=CLEAN_UP_S, allow_pickle=False))
+        client = Client(self._name, timeout_s=CLEAN_UP_S, allow_pickle=False)
+        self._store = self._store_stack.enter_context(unreserved(client))
         self._when_empty = self._store.quota()
 
     def _empty_store(self) -> None:
         """Deletes all keys and queues, which is quick. If the last run has left anything else, such as a held lock,
         starts a new store."""
         for initial in {key[0] for key, _ in self._store.scan_iter("")}:  # `delete_prefix` rejects an empty prefix
-            self._store.delete_prefix(initial, fence=None)
+            self._store.delete_prefix(initial)
         for named in self._store.names():
             if named.kind == "queue":
-                self._store.queue(named.name).delete(fence=None)
+                self._store.queue(named.name).delete()
         if self._store.names() or self._store.quota() != self._when_empty:
             self._start_store()

@@ -39,7 +39,7 @@ from raft_actors.kv.durable_actors.monitoring.notes import latest_warnings
 from raft_actors.kv.durable_actors.monitoring.recording import WAIT_S_MAX
 from raft_actors.kv.durable_actors.process.advice import logging_errors
 from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.store import RemoteRecorder, recorder_of, unreserved
+from raft_actors.kv.durable_actors.store import RemoteRecorder, recorder_of
 
 CHECK_EVERY_S: Final = 1.0
 OVERLOADED_ABOVE: Final = 1000
@@ -133,7 +133,7 @@ class HostReporter:
         # replaced host could overwrite the status of its successor, which has the same key.
         if HostStatus.decode(stored.get(key)) != status:
             is_own_plan = value_of(PLANS + self._name) == self._plan.encode()
-            unreserved(store).commit(compare=is_own_plan, then={key: status.encode()}, fence=None)
+            store.commit(compare=is_own_plan, then={key: status.encode()})
 
     def _present_status(self, dispatcher: Dispatcher) -> HostStatus:
         """Returns the value for the status key. It counts the entities in memory (`live`), the messages that have been
