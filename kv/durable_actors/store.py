@@ -264,9 +264,7 @@ def unreserved(store: Client) -> Client:
 
 
 def add_changes(transaction: Transaction, changes: Mapping[str, Any]) -> None:
-    """Adds a write of each key to the transaction, also under `.durable/`. `MISSING` removes the key, and an `Expiring`
-    value gets a TTL."""
-    transaction._requests = transaction._requests.unreserved()
+    """Adds a write of each key to the transaction. `MISSING` removes the key, and an `Expiring` value gets a TTL."""
     for key, value in changes.items():
         if value is MISSING:
             transaction.delete(key)

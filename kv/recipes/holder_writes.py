@@ -9,7 +9,9 @@ waited for a write also finds its failure.
 
 from __future__ import annotations
 
+import contextlib
 import copy
+import math
 from concurrent.futures import Future
 from functools import partial
 
@@ -18,11 +20,39 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.client.submitted import LEAVING_S, POLL_S, Work
 from raft_actors.client.timeouts import UseDefault
 from raft_actors.common.clock import TimeLimit
-from raft_actors.kv.calls import Late, Waiter
+from raft_actors.kv.calls import NEVER, Calls, Late, LoopWaiter, ThreadWaiter, Waiter, run
+from raft_actors.network.disconnecting import postpone_abort
 
 
 class HolderWrites(Work):
-    """The writes in flight that depend on one lease."""
+    """The writes in flight that depend on one lease.
+
+    It also serves as a block around work that other code acknowledges, such as a Serve task's handler. Like that of a
+    claim's block, its end waits for its submitted writes, unless it is cancelled, and raises an unread failure.
+    """
+
+    def __init__(self, calls: Calls) -> None:
+        super().__init__(calls.submitted.store)
+        self._calls = calls
+
+    def __enter__(self) -> None:
+        self.begin_block()
+
+    def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
+        run(self._end_block(ThreadWaiter(self._calls), failure))
+
+    async def __aenter__(self) -> None:
+        self.begin_block()
+
+    async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
+        await self._end_block(LoopWaiter(self._calls), failure)
+
+    async def _end_block(self, waiter: Waiter, failure: BaseException | None) -> None:
+        self.is_in_block = False
+        if isinstance(failure, Exception | None):
+            await self.wait(waiter, NEVER, math.inf)
+        if failure is None and (unread := await self.take_failure(waiter, None)) is not None:
+            raise unread
 
     def finished(self, client: GroupClient) -> Future[bytes]:
         """Returns a future that ends once the writes that are unfinished now have ended, with whatever outcome."""
@@ -33,17 +63,18 @@ class HolderWrites(Work):
     async def wait(self, waiter: Waiter, deadline: TimeLimit, silence_s: float) -> bool:
         """Waits for the writes that are unfinished now. Returns False at the deadline, or if no write has ended for
         `silence_s`: a write may have no timeout."""
-        calls = waiter.calls
-        future = self.finished(calls.shared.get())
-        while True:
-            progress = self.progress
-            try:
-                await waiter.result(future, min(deadline, calls.deadline(silence_s)))
-            except Late:
-                if progress == self.progress or deadline.has_passed:
-                    return False
-            else:
-                return True
+        for submitted in dict.fromkeys((self.store.writes, self.of_holder)):  # by this thread, and by the holder's
+            self.follow(submitted, self._granted)  # even without a fence, they are a part of the holder's work
+        if not self:
+            return True
+        postpone_abort()
+        future, progress = self.finished(self._calls.shared.get()), None
+        while progress != (progress := self.progress):
+            with contextlib.suppress(Late):
+                await waiter.result(future, min(deadline, self._calls.deadline(silence_s)))
+            if future.done() or deadline.has_passed:
+                break
+        return future.done()
 
     async def take_failure(self, waiter: Waiter, timeout_s: float | UseDefault | None) -> Exception | None:
         """Returns the error of this work's first write that has failed unread. `close` will not report it again.
@@ -62,4 +93,10 @@ class HolderWrites(Work):
             failed = self.failures()
         for write in failed:
             write.mark_reported(is_raised=True)
-        return next((copy.copy(failure) for write in failed if (failure := write.failure) is not None), None)
+        first = next((copy.copy(failure) for write in failed if (failure := write.failure) is not None), None)
+        if first is not None:
+            first.add_note(
+                "This is the error of a submitted write whose future nobody has read, so nothing was acknowledged: "
+                "to handle such an error yourself, call result() on the future before the work ends."
+            )
+        return first

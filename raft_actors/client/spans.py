@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from typing import Final, Self, TypeAlias
 
 from raft_actors.common.checks import plain
-from raft_actors.common.generators import ByGenerator, Stream, running_generators
+from raft_actors.common.generators import ByGenerator, Stream, own_frames, running_generators
 from raft_actors.errors import OperationError
 from raft_actors.recording.recorder import Recorder
 from raft_actors.recording.schema import INT64_MAX, INT64_MIN, Row
@@ -70,12 +70,6 @@ class Span:
     def _note_conflict(self) -> None:
         """Notes that all the time so far was lost to other writers, and the time until `t_conflict_end` is noted."""
 
-    def _suspend(self) -> None:
-        """Keeps operations out of the span until `_resume`. A generator shares its context with its consumer."""
-
-    def _resume(self) -> None:
-        """Undoes `_suspend`."""
-
 
 NO_SPAN: Final = Span()
 """Stands for every span of a client that is not recorded."""
@@ -95,11 +89,12 @@ class RecordedSpan(Span):
     def __enter__(self) -> Self:
         _, row, _ = entered = self._begin()
         self._entered[id(row)], _unreported[id(row)] = entered, (id(self._recorder), row)
-        # The span of a call matters here only if it must be found before that of a generator which makes the call.
-        if (row["marked"] or _streams) and (stream := Stream.innermost()) is not None:
+        if (stream := Stream.innermost()) is not None:
             _streams[id(row)] = stream, entered
             _IN_GENERATORS.attach(id(row), (stream.frame,))
-        _add_to_context(entered)
+        # The tasks that a consumer starts inherit the context, and are no part of a call such as `scan_iter`.
+        if stream is None or row["marked"] or stream.frame is not own_frames()[1]:
+            _AROUND.set((*[each for each in _AROUND.get() if "t_return" not in each[1]], entered))
         return self
 
     def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
@@ -124,11 +119,7 @@ class RecordedSpan(Span):
         for _, row, _ in _around() if len(self._entered) > 1 else ():
             if id(row) in self._entered:
                 return row
-        return self._newest[1]
-
-    @property
-    def _newest(self) -> Entered:
-        return [*self._entered.values()][-1]
+        return [*self._entered.values()][-1][1]
 
     def tag(self, **tags: object) -> None:
         if self._entered:
@@ -141,16 +132,6 @@ class RecordedSpan(Span):
 
     def _note_conflict(self) -> None:
         self._note(t_conflict_start=self._own_row()["t_invoke"], t_conflict_end=None)
-
-    def _suspend(self) -> None:
-        _AROUND.set(tuple(each for each in _AROUND.get() if each is not self._newest))
-
-    def _resume(self) -> None:
-        _add_to_context(self._newest)
-
-
-def _add_to_context(entered: Entered) -> None:
-    _AROUND.set((*[each for each in _AROUND.get() if "t_return" not in each[1]], entered))
 
 
 def _around() -> Iterator[Entered]:

@@ -20,13 +20,17 @@ type _Waiter = tuple[Callable[[], object], int]
 class Link:
     """A write in one chain."""
 
-    __slots__ = ("chain", "is_open", "number", "older")
-    older: Link | None
+    is_open = False
+    older: Link | None = None
     """All writes between that one and this one have ended."""
 
-    def join(self, chain: UnfinishedWrites) -> None:
-        self.chain, self.number, self.is_open = chain, next_number(), True
-        self.older, chain.newest = chain.newest, self  # has no call, so no thread or signal handler comes between
+    def __init__(self, chain: UnfinishedWrites) -> None:
+        self.chain = chain
+
+    def join(self) -> None:
+        """Records the start of the write. It is a separate step, so that a caller can `finish` after any Ctrl-C."""
+        self.number, self.is_open = next_number(), True
+        self.older, self.chain.newest = self.chain.newest, self  # has no call, so no thread or signal comes between
 
     def finish(self) -> None:
         """Records the end of the write, whatever its outcome, and moves its waiters on. It may be repeated."""
@@ -39,28 +43,15 @@ class Link:
 
 
 class UnfinishedWrites:
-    """A chain of writes in flight. For `add` and `finish`, any hashable object stands for a write. Thread-safe."""
+    """A chain of writes in flight. Thread-safe."""
 
     def __init__(self) -> None:
-        self._links: Final[dict[object, Link]] = {}
         self.newest: Link | None = None
         self.waiters: Final[dict[Link, list[_Waiter]]] = {}
         self.finished_count = 0
 
     def __bool__(self) -> bool:
-        return self.has_any_since(0)
-
-    def has_any_since(self, number: int) -> bool:
-        return _unfinished(self.newest, number) is not None
-
-    def add(self, write: object) -> None:
-        if write not in self._links:
-            link = self._links[write] = Link()
-            link.join(self)
-
-    def finish(self, write: object) -> None:
-        if (link := self._links.pop(write, None)) is not None and hasattr(link, "older"):  # Ctrl-C may interrupt `add`
-            link.finish()
+        return _unfinished(self.newest) is not None
 
     def then(self, callback: Callable[[], object], since: int = 0) -> None:
         """Calls `callback` in any thread, once the writes so far have ended. It ignores those up to number `since`."""

@@ -1,4 +1,4 @@
-"""Finds the generators that are running the calling code, so that a block in a generator can follow it.
+"""Finds the thread, task and generators that are running the calling code, so that a block can follow them.
 
 A generator has no context (`contextvars`) of its own. Each step uses the context of its caller, and a web server may
 run each step in another thread or task. So locks and spans also attach themselves to the generator's frame, and later
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
+import threading
 from collections.abc import Callable, Iterable
 from types import FrameType
 from typing import Any, Final
@@ -20,22 +21,30 @@ _ENTERING: Final = frozenset({"__enter__", "__aenter__", "call_fixture_func"})
 """The functions that run a generator up to its `yield` to begin a block. The last one is pytest's."""
 
 
-def own_frames(*, only_generators: bool = False) -> list[FrameType]:
+def current_task() -> asyncio.Task[Any] | None:
+    loop = asyncio._get_running_loop()
+    return loop and asyncio.current_task(loop)
+
+
+def current_caller() -> object:
+    """Returns the running asyncio task, or else the thread."""
+    return current_task() or threading.current_thread()
+
+
+def own_frames() -> list[FrameType]:
     """Returns the caller's stack, innermost first. That of an asyncio task leaves out what runs its event loop."""
-    task = asyncio._get_running_loop() and asyncio.current_task()
-    root = getattr(task.get_coro(), "cr_frame", None) if task else None
+    root = getattr(task.get_coro(), "cr_frame", None) if (task := current_task()) else None
     frames: list[FrameType] = []
     frame = sys._getframe().f_back
     while frame is not None:
-        if not only_generators or frame.f_code.co_flags & _GENERATOR:
-            frames.append(frame)
+        frames.append(frame)
         frame = None if frame is root else frame.f_back
     return frames
 
 
 def running_generators() -> list[FrameType]:
     """Returns the frames of the generators that this thread or task is in, innermost first."""
-    return own_frames(only_generators=True)
+    return [frame for frame in own_frames() if frame.f_code.co_flags & _GENERATOR]
 
 
 def is_entering(frame: FrameType) -> bool:

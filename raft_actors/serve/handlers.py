@@ -14,6 +14,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raft_actors.kv.calls import Calls
+from raft_actors.kv.recipes.holder_writes import HolderWrites
+
 Handler: TypeAlias = Callable[..., Any]
 
 
@@ -27,9 +30,9 @@ class HandlerEnd(NamedTuple):
 class HandlerCall:
     """Tracks one call of a handler until its code really stops: a cancelled coroutine may keep running. Thread-safe."""
 
-    def __init__(self, name: str, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, name: str, loop: asyncio.AbstractEventLoop, calls: Calls) -> None:
         self.name: Final = name
-        self._loop = loop
+        self._loop, self._calls = loop, calls
         self._end: Future[HandlerEnd] = Future()
         self._end.set_running_or_notify_cancel()  # so that a wait which gives up does not cancel the future
         self._task: asyncio.Task[Any] | None = None
@@ -54,7 +57,9 @@ class HandlerCall:
 
     def run_in_this_thread(self, function: Callable[[], Any]) -> None:
         try:
-            if inspect.isawaitable(result := function()):
+            with HolderWrites(self._calls):
+                result = function()
+            if inspect.isawaitable(result):
                 self.start_on_the_loop(lambda: result)
             else:
                 self._end.set_result(HandlerEnd(result))
@@ -67,13 +72,14 @@ class HandlerCall:
     async def _await(self, function: Callable[[], Any]) -> None:
         self._task = asyncio.current_task()
         try:
-            awaitable = function()
-            if self._is_cancelled:
-                # `cancel` came before this coroutine began, when there was no task to cancel yet.
-                (awaitable := asyncio.ensure_future(awaitable)).cancel()
-            result = await awaitable
-            while inspect.iscoroutine(result):  # an async decorator that does not await what it wraps
-                result = await result
+            async with HolderWrites(self._calls):
+                awaitable = function()
+                if self._is_cancelled:
+                    # `cancel` came before this coroutine began, when there was no task to cancel yet.
+                    (awaitable := asyncio.ensure_future(awaitable)).cancel()
+                result = await awaitable
+                while inspect.iscoroutine(result):  # an async decorator that does not await what it wraps
+                    result = await result
             self._end.set_result(HandlerEnd(result))
         except BaseException as failure:  # `sys.exit()` in a task would end the replica's loop
             self._end.set_result(HandlerEnd(failure=failure))
@@ -103,9 +109,9 @@ class Handlers:
                     await held.enter_async_context(self._slots)
             yield
 
-    def call(self, name: str, args: list[Any], kwargs: dict[str, Any]) -> HandlerCall:
-        """Starts the handler."""
-        handler, call = self.by_name[name], HandlerCall(name, self._loop or asyncio.get_running_loop())
+    def call(self, name: str, args: list[Any], kwargs: dict[str, Any], calls: Calls) -> HandlerCall:
+        """Starts the handler. Its call ends once the writes that it has submitted to the store have ended."""
+        handler, call = self.by_name[name], HandlerCall(name, self._loop or asyncio.get_running_loop(), calls)
         if inspect.iscoroutinefunction(handler):
             call.start_on_the_loop(lambda: handler(*args, **kwargs))
         else:

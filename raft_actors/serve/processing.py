@@ -205,7 +205,7 @@ class ClaimedTask:
             args, kwargs = self._item.value
         except kv.errors.ValueUnreadable as failure:
             return await self._reject(f"the task's arguments cannot be read by this consumer: {failure}")
-        self.call = self._context.handlers.call(self._record.name, args, kwargs)
+        self.call = self._context.handlers.call(self._record.name, args, kwargs, self._store._calls)
         end = await self._wait_for(self.call)
         if end is None:
             await self._abandon()

@@ -25,7 +25,7 @@ from hypothesis import strategies as st
 import raft_actors
 from raft_actors import kv
 from raft_actors.client import submitted
-from raft_actors.client.unfinished import UnfinishedWrites, next_number
+from raft_actors.client.unfinished import Link, UnfinishedWrites, next_number
 from raft_actors.kv import stand_ins, testing
 from raft_actors.kv.errors import TypeMismatch
 from raft_actors.kv.recipes.holder_writes import HolderWrites
@@ -159,7 +159,7 @@ def test_only_its_own_unread_failure_refuses_an_ack(sim: Any, confirm: Any, who:
 
         if who == "earlier":
             await submit()
-        with pytest.raises(TypeMismatch, match="claim was released") if is_refused else contextlib.nullcontext():
+        with pytest.raises(TypeMismatch, match="nothing was acknowledged") if is_refused else contextlib.nullcontext():
             await confirm(store, body)
         assert futures[0].done()
         assert heard or who != "callback" or confirm not in ACKS
@@ -357,6 +357,28 @@ class TestAnAck:
         assert (returned_jobs(store), store.get("result")) == (1, 1)
 
 
+@pytest.mark.parametrize("confirm", ["ack", "transaction", "next claim", "close"])
+@pytest.mark.parametrize("deleted", ["lock", "queue"])
+def test_a_deletion_during_the_wait_is_reported_as_the_write_itself_would(sim: Any, deleted: str, confirm: str) -> None:
+    store, other = with_jobs(sim.connect("worker")), sim.connect()
+    job, held = store.queue("jobs").claim(), store.lock("x").acquire()
+    sim.faults.delay((300, 300), src="worker")
+    future = store.submit_put("result", 1, **{"fence": job} if deleted == "queue" else {})
+    sim.spawn(other.aio.end_lease(held.id) if deleted == "lock" else other.aio.queue("jobs").delete())
+    with pytest.raises(kv.OperationError) as raised:
+        {
+            "ack": job.ack,
+            "transaction": partial(store.transact, lambda t: t.ack(job)),
+            "next claim": partial(store.queue("jobs").claim, ack=job),
+            "close": store.close,
+        }[confirm]()
+    failure = raised.value.__cause__ if confirm == "close" else raised.value
+    assert type(failure) is type(future.exception()) is (kv.LeaseEnded if deleted == "lock" else kv.NotHeld)
+    store.close()
+    sim.sleep(2)
+    assert ("result" in other, returned_jobs(other), other.contenders()) == (False, deleted == "lock", [])
+
+
 def test_a_cancelled_ray_task_does_not_wait() -> None:
     with testing.memory_store(), kv.connect() as store, answers_held_back():
         future = store.submit_put("result", 1, timeout_s=LONG_S)
@@ -480,13 +502,14 @@ def test_a_waiter_is_called_exactly_when_the_writes_in_its_range_have_ended(step
     writes, unfinished, marks = UnfinishedWrites(), list[int](), [0]
     awaited: list[set[int]] = []
     called: list[int] = []
+    links: dict[int, Link] = {}
     for step, choice in steps:
         if step == "add":
             marks.append(next_number())
             unfinished.append(marks[-1])
-            writes.add(marks[-1])
+            links.setdefault(marks[-1], Link(writes)).join()
         elif step == "finish" and unfinished:
-            writes.finish(unfinished.pop(choice % len(unfinished)))
+            links[unfinished.pop(choice % len(unfinished))].finish()
         elif step == "wait":
             since = marks[choice % len(marks)]
             awaited.append({write for write in unfinished if write >= since})

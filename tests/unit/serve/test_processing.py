@@ -533,3 +533,37 @@ class TestConsumerCrashes:
         app.start(exit=sys.exit)
         assert task_errors.TASK_INTERRUPTED.matches(app.ended(task)[1])
         assert app.arguments_in("failed")[0][2] == text
+
+
+class TestAHandlersSubmittedWrites:
+    @pytest.mark.parametrize("kind", ["sync", "async", "decorated"])
+    def test_an_unread_failure_fails_only_its_own_task(self, apps: Apps, kv_store: kv.Client, kind: str) -> None:
+        def append(key: str, is_read: bool) -> None:
+            future = store.submit_append(key, [1])
+            if is_read:
+                future.add_done_callback(id)
+
+        async def append_async(key: str, is_read: bool) -> None:
+            append(key, is_read)
+            await asyncio.sleep(0)
+
+        app = apps(max_retries=0)
+        kv_store.put("number", 1)
+        with kv.connect() as store:  # its close does not report the failure again
+            tasks = [app.enqueue("append", *each) for each in (("number", False), ("list", False), ("number", True))]
+            app.start(3, append={"sync": append, "async": append_async}.get(kind) or behind_a_decorator(append_async))
+            (status, failure), *others = map(app.ended, tasks)
+        assert (status, type(failure), others) == ("FAILURE", kv.errors.TypeMismatch, [("SUCCESS", None)] * 2)
+
+    def test_the_task_ends_after_them(self, app: App, kv_store: kv.Client) -> None:
+        def write() -> None:
+            for _ in range(20):
+                kv_store.submit_put("checkpoint", bytes(600_000))
+            futures.append(kv_store.submit_put("checkpoint", "last"))
+
+        futures: list[Any] = []
+        app.start(write=write)
+        app.ended(task_id := app.enqueue("write"))
+        [record] = [kv_store.get_versioned(key) for key in kv_store.scan() if task_id in key]
+        assert record is not None
+        assert futures[0].result() < record.version

@@ -386,6 +386,27 @@ class TestALostAcquire:
         assert not scopes._IN_GENERATORS
 
 
+def test_a_call_under_too_many_locks_says_what_to_do(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raft_actors.kv.protocol.requests.CALL_KEYS_MAX", 2)
+    permits = [store.lock(name).acquire() for name in "xyz"]
+    with pytest.raises(kv.InvalidArgument, match=r"holds 3 locks.*as fence="):
+        store.put("k", 1)
+    store.put("k", 1, fence=permits[0])
+
+
+def test_an_add_ons_view_is_unfenced_and_closes_with_its_client(store: kv.Client) -> None:
+    with kv.connect() as client:
+        view = client._for_add_on()
+        revoke(store, client.lock("x").acquire())
+        for change in CHANGES.values():
+            view.delete("k")
+            view.queue("q").put_nowait_batch([1, 2])
+            change(view)()
+        with pytest.raises(kv.LeaseEnded):
+            client.put("k", 1)
+    assert view._calls.is_closed
+
+
 def test_overlapping_permits_keep_no_released_one_in_memory(store: kv.Client) -> None:
     held = store.lock("0").acquire()
     first = weakref.ref(held._held)
@@ -617,6 +638,14 @@ def enter_twice(store: kv.Client) -> None:
             stack.enter_context(store.lock("x"))
 
 
+def acquire_twice(store: kv.Client) -> None:
+    held = store.lock("x").acquire()
+    try:
+        store.lock("x").acquire()
+    finally:
+        held.release()
+
+
 NESTED: dict[str, Callable[[kv.Client], Any]] = {
     "locks": lambda s: list(nest(s.lock("x"), s.lock("x"))),
     "wrappers": lambda s: list(nest(wrapper(s.lock("x")), wrapper(s.lock("x")))),
@@ -624,6 +653,10 @@ NESTED: dict[str, Callable[[kv.Client], Any]] = {
     "semaphores of one": lambda s: list(nest(s.semaphore("x", permits=1), s.semaphore("x"))),
     "moved steps": lambda s: [contextvars.Context().run(next, g, None) for g in [nest(s.lock("x"), s.lock("x"))] * 2],
     "one exit stack": enter_twice,
+    "acquire in a block": lambda s: list(nest(s.lock("x"), acquired(s.lock("x")))),
+    "a semaphore's acquire in a block": lambda s: list(nest(s.lock("x"), acquired(s.semaphore("x", permits=1)))),
+    "a block after acquire": lambda s: list(nest(acquired(s.lock("x")), s.lock("x"))),
+    "acquire twice": acquire_twice,
     "elections": lambda s: s.election("x").run(lambda _: s.election("x").run(print)),
 }
 
@@ -644,6 +677,45 @@ class TestABlockOfTheSameLock:
 
         with pytest.raises(kv.InvalidArgument, match="not reentrant"):
             sim.gather(main(sim.connect().aio))
+
+    @pytest.mark.parametrize("first", ["block", "acquire"])
+    def test_so_does_a_coroutines_acquire(self, sim: Any, first: str) -> None:
+        async def main(lock: Any) -> None:
+            async with lock if first == "block" else contextlib.nullcontext():
+                if first == "acquire":
+                    await lock.acquire()
+                assert not await lock.acquire(blocking=False)
+                with pytest.raises(kv.InvalidArgument, match="not reentrant"):
+                    await lock.acquire()
+
+        sim.gather(main(sim.connect().aio.lock("x")))
+
+    def test_acquire_waits_if_other_code_can_release(self, sim: Any) -> None:
+        store = sim.connect().aio
+        lock, semaphore = store.lock("x"), store.semaphore("y", permits=1)
+
+        async def handle(taken: Any) -> None:
+            await asyncio.sleep(1)
+            await taken.release()
+
+        async def contend() -> None:
+            await handle(await lock.acquire())
+
+        async def main() -> None:
+            async with asyncio.TaskGroup() as group:
+                await lock.acquire()
+                group.create_task(contend())  # a child waits for its parent
+                await handle(lock)
+                for _ in range(4):  # a dispatcher waits for its earlier handler
+                    if not await lock.try_acquire():
+                        await lock.acquire()
+                    group.create_task(handle(lock))
+                await handle(await lock.acquire(timeout_s=60))  # as the error advises
+                await semaphore.acquire()
+                group.create_task(handle(semaphore))
+                await handle(await semaphore.acquire())
+
+        sim.gather(main())
 
     def test_waits_if_other_code_can_end_the_first(self, sim: Any) -> None:
         store = sim.connect().aio
