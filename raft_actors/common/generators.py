@@ -23,7 +23,7 @@ _ENTERING: Final = frozenset({"__enter__", "__aenter__", "call_fixture_func"})
 
 def current_task() -> asyncio.Task[Any] | None:
     loop = asyncio._get_running_loop()
-    return loop and asyncio.current_task(loop)
+    return None if loop is None else asyncio.current_task(loop)
 
 
 def current_caller() -> object:

@@ -25,11 +25,14 @@ from hypothesis import strategies as st
 import raft_actors
 from raft_actors import kv
 from raft_actors.client import submitted
+from raft_actors.client.sender import GroupClient
+from raft_actors.client.shared_client import end_clients
 from raft_actors.client.unfinished import Link, UnfinishedWrites, next_number
 from raft_actors.kv import stand_ins, testing
 from raft_actors.kv.errors import TypeMismatch
 from raft_actors.kv.recipes.holder_writes import HolderWrites
-from tests.support.kv.waiters import LONG_S, until
+from tests.support.kv.waiters import LONG_S, meanwhile, until
+from tests.support.kv.watched import WatchedServers
 
 type Body = Callable[[], Awaitable[object]]
 
@@ -377,6 +380,21 @@ def test_a_deletion_during_the_wait_is_reported_as_the_write_itself_would(sim: A
     store.close()
     sim.sleep(2)
     assert ("result" in other, returned_jobs(other), other.contenders()) == (False, deleted == "lock", [])
+
+
+@pytest.mark.parametrize("confirm", ["ack", "close"])
+def test_a_shutdown_ends_the_wait_with_the_writes_error(confirm: str) -> None:
+    servers = WatchedServers()
+    with kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers)) as store:
+        job, _ = with_jobs(store).queue("jobs").claim(), store.lock("x").acquire()
+        servers.holding = True
+        store.submit_put("result", 1, timeout_s=None)
+        servers.wait_for_held()
+        servers.holding = False
+        with meanwhile(0.02, partial(end_clients, "test")), pytest.raises(kv.OperationError) as raised:
+            job.ack() if confirm == "ack" else store.close()
+        assert isinstance(raised.value.__cause__ if confirm == "close" else raised.value, kv.errors.ClientClosed)
+        assert raised.value.outcome == "unknown"
 
 
 def test_a_cancelled_ray_task_does_not_wait() -> None:
