@@ -260,11 +260,13 @@ class Expiring(NamedTuple):
 def unreserved(store: Client) -> Client:
     """Returns the view of a client through which durable actors write. Unlike a user's calls, its calls may write under
     `.durable/`, and no lock fences them."""
-    return store._for_add_on()._unreserved()
+    return store._unreserved()
 
 
 def add_changes(transaction: Transaction, changes: Mapping[str, Any]) -> None:
-    """Adds a write of each key to the transaction. `MISSING` removes the key, and an `Expiring` value gets a TTL."""
+    """Adds a write of each key to the transaction, also under `.durable/`. `MISSING` removes the key, and an `Expiring`
+    value gets a TTL."""
+    transaction._requests = transaction._requests.unreserved()
     for key, value in changes.items():
         if value is MISSING:
             transaction.delete(key)

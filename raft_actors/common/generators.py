@@ -22,8 +22,7 @@ _ENTERING: Final = frozenset({"__enter__", "__aenter__", "call_fixture_func"})
 
 
 def current_task() -> asyncio.Task[Any] | None:
-    loop = asyncio._get_running_loop()
-    return None if loop is None else asyncio.current_task(loop)
+    return None if (loop := asyncio._get_running_loop()) is None else asyncio.current_task(loop)
 
 
 def current_caller() -> object:
