@@ -34,9 +34,7 @@ async def try_together[T](waiter: Waiter, name: str, own_try: Callable[[], Await
     key, our_round, is_answered = (waiter.calls, name), _Round(), False
     our_round.set_running_or_notify_cancel()  # a waiting coroutine cannot cancel it for the others
     try:
-        if (
-            forming := _forming.setdefault(key, our_round)
-        ) is not our_round:  # another caller sends this round's command
+        if (forming := _forming.setdefault(key, our_round)) is not our_round:  # another caller sends the command
             return None if await _is_answered(waiter, forming) else await own_try()
         if (earlier := _in_flight.get(key)) is not None:  # others join our round while we wait for the earlier one
             await _is_answered(waiter, earlier)
