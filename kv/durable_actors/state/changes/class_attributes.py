@@ -1,7 +1,9 @@
 """Rejects a call that changes a container of the class, such as `items = []`, which is not saved.
 
 Other code may change such a container too, even while a call is suspended. So only a change that appears while the
-object's own code runs is rejected. Any other change is logged.
+object's own code runs is rejected. Any other change is logged. `__init__` and `__setstate__` may change a container.
+
+A call compares up to `ITEMS_MAX` items, nested ones too. A start warns of a class that has more than half as many.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 For example, the entries "ann" and "bob" hold one list. The dirty check that compares both gives each a *mark*: a random
 name for the list, and its rank among the entry's mutable parts. Marks are stored, so after a restart, when there are
 two lists, a change of either is rejected too.
+
+What a `cached_property` stores is no change. The check is not reliable for a part with an `ObjectRef`, for overlapping
+array views, for a set of mutable objects, or for a `compare=False` field in a part with a `cached_property`.
 """
 
 from __future__ import annotations
