@@ -63,7 +63,7 @@ class HolderWrites(Work):
     async def wait(self, waiter: Waiter, deadline: TimeLimit, silence_s: float) -> bool:
         """Waits for the writes that are unfinished now. Returns False at the deadline, or if no write has ended for
         `silence_s`: a write may have no timeout."""
-        for submitted in dict.fromkeys((self.store.writes, self.of_holder)):  # by this thread, and by the holder's
+        for submitted in filter(None, dict.fromkeys((self.store.writes, self.of_holder))):  # also the holder's
             self.follow(submitted, self._granted)  # even without a fence, they are a part of the holder's work
         if not self:
             return True
