@@ -59,7 +59,7 @@ from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB, STATE_BYTES, J
 from raft_actors.analysis.checker.trimmed import earlier_expiries, rows_after
 from raft_actors.analysis.frames import detail, rows_with
 from raft_actors.analysis.run import Run, clients_cut_off, gaps_of, processes_with_gaps, seed_of, trimmed_until_ns, void
-from raft_actors.analysis.wording import counted
+from raft_actors.analysis.wording import CALLED, counted
 from raft_actors.common.checks import TIME_LIMIT, checked
 from raft_actors.recording.fingerprints import ValueHash
 from raft_actors.recording.schema import INT64_MAX, NEW_BYTES, SKEW_CLOCK, UNKNOWN_WRITE
@@ -153,7 +153,7 @@ class RunVerdict:
 
 def _limits(verdict: RunVerdict) -> Iterator[str]:
     if verdict.unchecked:
-        kinds = ", ".join(f"{count:,} {kind}" for kind, count in verdict.unchecked.items())
+        kinds = ", ".join(f"{count:,} {CALLED.get(kind, kind)}" for kind, count in verdict.unchecked.items())
         yield f"The check did not cover {counted(sum(verdict.unchecked.values()), 'operation')}: {kinds}."
     if actors := verdict.actors_left_out:
         others = f" and of {counted(len(actors) - 1, 'other')}" if len(actors) > 1 else ""

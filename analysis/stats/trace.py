@@ -16,7 +16,6 @@ import pandas as pd
 
 from raft_actors.analysis.run import Run, parsed, with_cache
 from raft_actors.analysis.stats.parts import COLUMNS, explain
-from raft_actors.analysis.wording import as_called
 
 OPERATIONS_MAX: Final = 10_000
 """The most operations in a trace, which then has about 15 MB; and the most spans."""
@@ -88,12 +87,7 @@ def _us(ns: pd.DataFrame) -> list[list[int]]:
 def _operation_slices(run: Run, ops: pd.DataFrame) -> Iterator[_Slice]:
     """Yields each operation and its parts, which have no id."""
     parts, is_in_span = explain(run).loc[ops.index], ops["span_id"].notna()
-    rows = (
-        as_called(ops[["op_id", "client", "op", "key", "status"]])
-        .assign(cause=parts["cause"])
-        .astype("string")
-        .fillna("")
-    )
+    rows = ops[["op_id", "client", "op", "key", "status"]].assign(cause=parts["cause"]).astype("string").fillna("")
     parts.loc[is_in_span, COLUMNS["sent late"]] = 0  # that time lies before the span, or is another part of it
     begins_ns = _begin_ns(ops).mask(is_in_span, ops["t_invoke"])
     ends_ns = (1e6 * parts[list(COLUMNS.values())].cumsum(axis="columns")).add(begins_ns, axis="index")

@@ -352,7 +352,8 @@ def test_each_verdict_counts_what_it_does_not_cover(tmp_path: Path, has_put: boo
         if has_put:
             store.put(A, 1)
     sentence = (
-        "The check did not cover 7 operations: 2 enqueue, 1 enter, 1 end_lease, 1 compare, 1 commit, 1 stale get."
+        "The check did not cover 7 operations: 2 queue.put, 1 acquire/wait (request), 1 release/end, 1 compare, "
+        "1 commit, 1 stale get."
     )
     result = CliRunner().invoke(main, ["check", str(sim.run.path)])
     assert (result.exit_code, result.stdout.splitlines()[-1]) == (exit_code, sentence)
