@@ -21,6 +21,8 @@ from raft_actors.errors import ConfigError, WrongArgumentType
 from raft_actors.recording.schema import FRAMES
 
 NANOSECONDS: Final = number("nanoseconds, finite and at least 0", lambda ns: 0 <= ns < math.inf)
+RECORDED_ID: Final = r"[0-9a-f]{12}-\d+-s?\d+"
+"""A client's random prefix, its process, and a counter. Ids of any other form may repeat."""
 IDENTITIES: Final = {
     "op_id": ["op_id"],
     "span_id": ["span_id"],
@@ -122,11 +124,13 @@ def mixes_runs(frame: pd.DataFrame, by: Sequence[str] = ()) -> bool:
         return False
     starts_ns = frame["time"].astype("int64").to_numpy() - frame[clock].to_numpy("int64")
     ids = frame.filter(IDENTITIES[name]).reset_index(drop=True)
-    # All simulations start at the same whole second, and an id begins with a random prefix. What follows it repeats in
-    # another run, but also in a process's second client. pandas keeps `attrs` only if all rows are of one seed.
-    if not (starts_ns % 10**9).any() and not frame.attrs and name.endswith("_id"):
-        ids[name] = ids[name].astype("string").str.replace(r"^[0-9a-f]{12}-", "", regex=True)
-    return varies(starts_ns) or bool(marks.join(ids).duplicated().any())
+    if name.endswith("_id"):
+        ids = ids.astype("string").loc[lambda ids: ids[name].str.fullmatch(RECORDED_ID, na=False)]
+        # All simulations start at the same whole second. An id's end repeats in another run, but also in a process's
+        # second client. pandas keeps `attrs` only if all rows are of one seed.
+        if not (starts_ns % 10**9).any() and not frame.attrs:
+            ids[name] = ids[name].str.replace("^[^-]*", "", regex=True)
+    return varies(starts_ns) or bool(marks.join(ids, how="inner").duplicated().any())
 
 
 def _description(source: object) -> str:
