@@ -232,6 +232,16 @@ class Entities(CollectionHandle):
         - "not_applied": the row has not taken effect, and never will.
         - "unknown": the row may have taken effect, or may still do so.
 
+        After a timeout, the first of an entity's "unknown" rows still run, and the others may not. To keep the order,
+        map the missing ones again together with the "not_applied" rows. Your later calls wait for running rows only if
+        the class is sync. If an entity cannot be loaded, all rows that were sent to it together are "unknown". So may
+        be those that meet an error of the store, even `StoreFull`, before the entity's first commit in its host.
+
+        Only the state at a commit is checked, so a row's unsaveable value goes unnoticed if a later row removes it.
+        Each rejected commit runs `__ray_shutdown__` and `__init__` again. Rows that share a commit count as one call in
+        the metrics, and other callers are served between commits. Up to 64 entities share a Ray call, so a row that
+        hangs holds up their further rows, and your later calls of them.
+
         Args:
             method: The name of a method that is no generator.
             ids: The entity of each row: a list, an array or a pandas column of str.
@@ -345,6 +355,11 @@ class Entities(CollectionHandle):
         wait, and any other call that has changed the entity raises `Interrupted`.
 
         An interrupted call may leave keys of a large or busy entity. Call it again, even if `ids` does not list the id.
+
+        While an entity is deleting itself, a call that has changed it or sent a message raises `Interrupted`, and so
+        does every further call of that method. Their messages to others are still sent. A read is answered from the
+        state that is about to go, even if it leaves a change to a background task. The deleting call must not wait for
+        a message, and raises `Interrupted` if its host dies between the commit and the answer.
 
         Args:
             entity_id: The entity's id.

@@ -6,6 +6,9 @@ raises an error, and only a wrong row can lose a change.
 
 `kind_of` looks a value up. `is_constant` also looks inside tuples and other frozen values. A row names its class as
 text, so that this file imports no library.
+
+The constants are numbers, strings, bytes, enums, UUIDs, dates, paths, decimals, actor handles and `ObjectRef`s, and
+tuples, frozensets and frozen dataclasses of them.
 """
 
 from __future__ import annotations
