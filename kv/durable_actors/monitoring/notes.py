@@ -3,6 +3,8 @@
 `raft-kv doctor` and `raft-kv actor` read the notes, also when the actor is busy or dead. When Ray restarts the same
 actor, the notes stay. When the user creates a new Ray actor on the state, its start deletes the notes
 (start/loading.py). So the warnings go away once the user has corrected the class.
+
+While the store is full, or if the process ends right after a warning, that warning reaches only the worker's log.
 """
 
 from __future__ import annotations
