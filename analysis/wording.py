@@ -148,6 +148,8 @@ def fault_name(kind: object, target: object, params: object = None) -> str:
         target = "".join(roles.get(part, part) for part in re.split(r"(,|\||->)", str(target)))
         if only := given.get("only"):
             return f"{kind} {target}'s {only}"
+    if kind == "move_leader":
+        return f"move leader to {target}"
     if member := re.fullmatch(r"(s?)(\d+)", str(target)):  # "1" is member 1, and "s1" is its server
         return f"{kind} {'server' if member[1] else given.get('only') or 'member'} {member[2]}"
     rules = [rule for rule in given.get("rules", ()) if rule["kind"] == kind]

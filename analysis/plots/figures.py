@@ -40,6 +40,7 @@ from raft_actors.analysis.arguments import columns_of, positive_time_span, requi
 from raft_actors.analysis.frames import join_frames, key_columns, simulated_seeds
 from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.plots.time_axis import (
+    STEP,
     character_ns,
     end_ns,
     hatch_disturbances,
@@ -69,6 +70,8 @@ ROLES: Final = {
     "candidate": "#E69F00",
     "paused": "#B0B0B0",
     "down": "#333333",
+    "learner": "#CC79A7",
+    "not a member": "#F2F2F2",
 }
 SNAPSHOTS: Final = {"installed": ("D", "#6A3D9A"), "taken": ("^", "#000000")}
 """The marker and the colour of each kind of snapshot. Installed ones are rarer, so they get their labels first."""
@@ -362,6 +365,7 @@ def _failed_note(ops: pd.DataFrame) -> str:
 @checked()
 def plot_members(run: Run, *, ax: Axes | None = None) -> Axes:
     """Plots a lane for each member, showing its role, the terms in which it led, and when it was down or paused.
+    A learner, and a number without a member, have colours of their own.
 
     Below each lane are the snapshots that the member has taken or installed, with their sizes and durations as far as
     there is space.
@@ -693,7 +697,7 @@ def over_time(axes: Axes, run: Run, title: str, *, leaders: bool = True, named: 
     labels_pt = name_faults(axes, run) if is_first else 0
     if is_first:
         # Faults whose labels did not fit above the plot (`labels_pt` is 0) are named in the legend instead.
-        handles += leader_entries if labels_pt else leader_entries + fault_entries
+        handles += leader_entries + [each for each in fault_entries if not labels_pt or each.get_label() == STEP]
         handles += stall_entries
     axes.set_xlim(0, end_ns(run) / 1e9)
     axes.set_xlabel("seconds since the run began")

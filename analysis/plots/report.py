@@ -53,6 +53,7 @@ from raft_actors.analysis.stats.comparison import compare
 from raft_actors.analysis.stats.disturbances import WARNING, stalls
 from raft_actors.analysis.stats.failures import is_failure
 from raft_actors.analysis.stats.faults import NO_FAULT, fault_sets, program_ops
+from raft_actors.analysis.stats.member_changes import with_changes
 from raft_actors.analysis.stats.outages import distributions, leader_gaps, unavailability
 from raft_actors.analysis.stats.parts import (
     default_grouping,
@@ -219,7 +220,7 @@ def _experiment(run: Run) -> Iterator[str]:
     if swept_parameter(run):
         yield picture("", plot_sweep(run, ax=axes_for(None, run, height=SWEEP_INCHES)).figure, alt="The sweep")
         yield _by_fault(run, "")
-    elif run.faults["kind"].nunique() == 1 and (costs := unavailability(run))["elect_ms"].count() > 1:
+    elif with_changes(run).faults["kind"].nunique() == 1 and (costs := unavailability(run))["elect_ms"].count() > 1:
         yield table("What the repeated fault cost", distributions(costs))
 
 
@@ -357,7 +358,7 @@ def _most_restarts(restarts: pd.DataFrame) -> str:
 
 def _with_fault_names(run: Run, costs: pd.DataFrame) -> pd.DataFrame:
     """Returns the faults' costs with each fault's name, as the pictures have it, and its end."""
-    faults = run.faults
+    faults = with_changes(run).faults
     names = dict(
         zip(
             faults["fault_id"],

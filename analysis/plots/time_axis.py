@@ -1,5 +1,5 @@
 """Annotates a plot's time axis: shades and labels each injected fault, and draws a line at each change of leader.
-It also hatches each disturbance.
+It shows changes of members and marked steps like faults, and hatches each disturbance.
 
 figures.py calls this for every plot over time. A fault's label includes its *gap*: how long clients got no answer.
 """
@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from functools import partial
 from itertools import cycle, pairwise
 from textwrap import shorten
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from matplotlib.artist import Artist
@@ -23,13 +23,16 @@ from matplotlib.patches import Patch
 from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.disturbances import DISTURBED, disturbances
-from raft_actors.analysis.stats.faults import aftermaths, effect_ends, fault_ends, new_leaders
+from raft_actors.analysis.stats.faults import aftermaths, effect_ends, fault_ends, marked_steps, new_leaders
 from raft_actors.analysis.stats.gaps import run_end
+from raft_actors.analysis.stats.member_changes import with_changes
 from raft_actors.analysis.stats.outages import unavailability
 from raft_actors.analysis.wording import fault_name, number
 
 FAULTS: Final = ("#B2182B", "#8C6D1F", "#6A3D9A", "#1B7837", "#4D4D4D", "#01665E", "#C51B7D", "#2166AC")
 """A colour for each kind of fault, dark enough for text."""
+STEP: Final = "step"
+STEP_COLOUR: Final = "#777777"
 SHADE: Final = 0.11
 """Opacity of a fault's shading."""
 HATCHED: Final[dict[str, Any]] = {"facecolor": "none", "edgecolor": "#999999", "hatch": "////", "linewidth": 0}
@@ -50,6 +53,28 @@ NEARBY_NS: Final = 1_000_000_000
 """A fault's label shows a gap only if the gap began during the fault or its aftermath, or this soon after its start."""
 AXES_SHARE: Final = 0.85
 """The share of its width that the axes keep beside their legend: labels are placed before the layout is known."""
+
+
+class _Mark(NamedTuple):
+    """A fault, a change of members or a step."""
+
+    kind: str
+    name: str
+    start_ns: int
+    end_ns: int
+    fault_id: str | None = None
+
+
+@cached
+def _marks(run: Run) -> list[_Mark]:
+    """The steps come first, so that the shade of a fault covers theirs."""
+    faults = with_changes(run).faults
+    names = map(fault_name, faults["kind"], faults["target"], faults["params"], strict=True)
+    steps = [_Mark(STEP, step.name, start, end) for step, start, end in marked_steps(run)]
+    return [
+        *steps,
+        *map(_Mark, faults["kind"], names, faults["t_start"], fault_ends(faults), faults["fault_id"], strict=True),
+    ]
 
 
 @cached
@@ -79,9 +104,9 @@ def _draw_vertical_lines(axes: Axes, times_ns: Iterable[int], **style: Any) -> N
 
 def shade_faults(axes: Axes, run: Run) -> list[Artist]:
     """Draws a line where each fault began, and shades the time that it lasted. Returns a legend's entry per kind."""
-    colours, starts = _colours(run), run.faults["t_start"]
-    line_colours = [colours[kind] for kind in run.faults["kind"]]
-    _draw_vertical_lines(axes, starts, color=line_colours, linewidth=0.9)
+    colours, marks = _colours(run), _marks(run)
+    line_colours = [colours[each.kind] for each in marks]
+    _draw_vertical_lines(axes, [each.start_ns for each in marks], color=line_colours, linewidth=0.9)
     if spans := _shaded_spans(run):
         # One artist, because `axvspan` takes milliseconds for each shade.
         corners = [[(start, 0), (start, 1), (end, 1), (end, 0)] for _, start, end in spans]
@@ -95,8 +120,9 @@ def shade_faults(axes: Axes, run: Run) -> list[Artist]:
 def _shaded_spans(run: Run) -> list[tuple[str, float, float]]:
     """Returns spans in seconds, each with the kind of the newest fault in force. None overlap: shades would add up."""
     spans: list[tuple[str, float, float]] = []
-    kinds, starts = run.faults["kind"].to_numpy(), run.faults["t_start"].to_numpy() / 1e9
-    ends = fault_ends(run.faults).clip(upper=end_ns(run)).to_numpy() / 1e9
+    marks = _marks(run)
+    kinds, starts = np.array([each.kind for each in marks], object), np.array([each.start_ns for each in marks]) / 1e9
+    ends = np.array([min(each.end_ns, end_ns(run)) for each in marks]) / 1e9
     for start, end in pairwise(np.union1d(starts, ends).tolist()):
         for kind in kinds[(starts <= start) & (end <= ends)][-1:]:
             is_continued = bool(spans) and (spans[-1][0], spans[-1][2]) == (kind, start)
@@ -119,19 +145,22 @@ def character_ns(axes: Axes, run: Run, font_pt: float) -> float:
 
 
 def name_faults(axes: Axes, run: Run) -> int:
-    """Writes each fault's name and gap above its start. Returns the height taken in points, 0 if they do not fit."""
-    if run.faults.empty:
+    """Writes each fault's name and gap above its start, and the steps' names if there is space for them too. Returns
+    the height taken in points, 0 if the faults do not fit."""
+    marks = sorted(_marks(run), key=lambda mark: mark.start_ns)
+    return _name(axes, run, marks) or _name(axes, run, [mark for mark in marks if mark.kind != STEP])
+
+
+def _name(axes: Axes, run: Run, marks: list[_Mark]) -> int:
+    if not marks:
         return 0
-    faults, each_ns = run.faults, character_ns(axes, run, LABEL_PT)
-    names = [
-        shorten(fault_name(*row), LABEL_CHARACTERS, placeholder=" ...")
-        for row in zip(faults["kind"], faults["target"], faults["params"], strict=True)
-    ]
+    each_ns = character_ns(axes, run, LABEL_PT)
+    names = [shorten(mark.name, LABEL_CHARACTERS, placeholder=" ...") for mark in marks]
     gap_characters = len(f"gap 1,000 ms, {DISTURBED}" if len(disturbances(run)) else "gap 1,000 ms")
     # `leftmost_ns` holds where the leftmost label of each row begins; -inf while the row is empty.
     leftmost_ns, rows = [-math.inf] * ROWS_MAX, []
     # From right to left, so that a label in a higher row passes above the later ones, and its line crosses none.
-    for start, name in reversed(list(zip(faults["t_start"], names, strict=True))):
+    for start, name in reversed([(mark.start_ns, name) for mark, name in zip(marks, names, strict=True)]):
         right_ns = start + each_ns * (max(len(name), gap_characters) + 1)
         # One row above the highest label that this label would overlap.
         row = max((row + 1 for row, left_ns in enumerate(leftmost_ns) if -math.inf < left_ns < right_ns), default=0)
@@ -142,14 +171,17 @@ def name_faults(axes: Axes, run: Run) -> int:
     colours = _colours(run)
     # A fault has no cost if the run's size limit has deleted the operations of its time.
     costs = {cost["fault_id"]: cost for cost in unavailability(run).to_dict("records")}
+    run = with_changes(run)
     last_ns = aftermaths(run)["end"]
-    records = faults.assign(t_end=last_ns.where(last_ns > effect_ends(run), fault_ends(faults))).to_dict("records")
-    for name, row, fault in zip(names, reversed(rows), records, strict=True):
-        text, cost = f"{name}\n", costs.get(fault["fault_id"])
+    ends = dict(
+        zip(run.faults["fault_id"], last_ns.where(last_ns > effect_ends(run), fault_ends(run.faults)), strict=True)
+    )
+    for name, row, mark in zip(names, reversed(rows), marks, strict=True):
+        text, cost = f"{name}\n", costs.get(mark.fault_id)
         # A gap that began well after the fault is left out, because the label would show it at the wrong time.
-        if cost and cost["gap_ms"] > 0 and cost["t_gap_start"] <= max(fault["t_end"], fault["t_start"] + NEARBY_NS):
+        if cost and cost["gap_ms"] > 0 and cost["t_gap_start"] <= max(ends[mark.fault_id], mark.start_ns + NEARBY_NS):
             text += f"gap {number(cost['gap_ms'])} ms" + (f", {cost['warning']}" if cost["warning"] else "")
-        colour, top = colours[fault["kind"]], (fault["t_start"] / 1e9, 1)
+        colour, top = colours[mark.kind], (mark.start_ns / 1e9, 1)
         annotate = partial(axes.annotate, xy=top, xycoords=("data", "axes fraction"), textcoords="offset points")
         annotate(literal(text), xytext=(3, row * ROW_PT + 2), color=colour, fontsize=LABEL_PT, va="bottom")
         line = {"arrowstyle": "-", "color": colour, "linewidth": 0.9, "shrinkA": 0, "shrinkB": 0}
@@ -158,4 +190,6 @@ def name_faults(axes: Axes, run: Run) -> int:
 
 
 def _colours(run: Run) -> dict[str, str]:
-    return dict(zip(run.faults["kind"].unique(), cycle(FAULTS), strict=False))
+    colours = cycle(FAULTS)
+    kinds = dict.fromkeys(mark.kind for mark in _marks(run))
+    return {kind: STEP_COLOUR if kind == STEP else next(colours) for kind in kinds}

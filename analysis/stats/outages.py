@@ -29,6 +29,7 @@ from raft_actors.analysis.stats.failures import is_answered, is_failure
 from raft_actors.analysis.stats.faults import aftermaths, fault_ends, first_starts_from
 from raft_actors.analysis.stats.gaps import GAP, NEVER, Gaps, Outage, end_of, gaps_of_run, run_end
 from raft_actors.analysis.stats.intervals import in_flight, least_from
+from raft_actors.analysis.stats.member_changes import with_changes
 from raft_actors.analysis.stats.replication import CANDIDATES
 from raft_actors.analysis.stats.summary import quantiles_by
 from raft_actors.analysis.wording import duration, fault_name
@@ -76,7 +77,11 @@ OPS_COLUMNS: Final = ("op", "status", "t_invoke", "t_return", "latency_ms", "ter
 @checked()
 @cached
 def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataFrame:
-    """Returns how long the store was unavailable during each fault: one row per fault, in order.
+    """Returns the store's unavailability during each fault and each change of members: a row for each, in order.
+
+    A change has an id such as "m1", and counts as a fault below. Its kind is "add" or "replace", which last until the
+    member votes; "remove"; or "move_leader", whose target is the successor. The leader's removal or replacement begins
+    with a "move_leader", which has the gap.
 
     Each row covers the fault's *period*, which lasts while the fault is in force, and until the store has recovered:
     a killed member runs again, a killed leader has a successor, and an operation that began after that is answered.
@@ -110,7 +115,7 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
         ConfigError: `run` is not a run.
         RunError: A `leader` event has no member or term.
     """
-    run = with_cache(require_run(run))
+    run = with_changes(with_cache(require_run(run)))
     ops = run.ops
     events_skew_ns, ops_skew_ns = (clock_bound(run, name, "faults") for name in ("events", "ops"))
     gaps, changes = gaps_of_run(run, frozenset(writes)), _leader_changes(ops, run.events)
@@ -318,7 +323,7 @@ def faults_with_gap(run: Run, t_gap_start: int) -> pd.DataFrame:
 
     A fault that has been in force all along shares the gap, so the one that began or ended closest to it comes first.
     """
-    costs = unavailability(run)
+    costs, run = unavailability(run), with_changes(run)
     faults = run.faults[run.faults["fault_id"].isin(costs.loc[costs["t_gap_start"].isin([t_gap_start]), "fault_id"])]
     distances_ns = np.minimum(abs(faults["t_start"] - t_gap_start), abs(fault_ends(faults) - t_gap_start))
     return faults.take(np.argsort(np.asarray(distances_ns), kind="stable"))

@@ -20,6 +20,7 @@ from raft_actors.analysis.frames import detail, events_of
 from raft_actors.analysis.run import Run, cached, trimmed_until_ns
 from raft_actors.analysis.stats.faults import KILLS, hits_peer, new_leaders
 from raft_actors.analysis.stats.gaps import NEVER, end_of
+from raft_actors.analysis.stats.member_changes import VACANT, removal_after, slot_changes
 from raft_actors.analysis.stats.replication import TOGETHER_NS
 from raft_actors.recording.member_rows import SAMPLE_INTERVAL_S
 
@@ -34,7 +35,7 @@ class RolePeriod(NamedTuple):
     begin: int
     end: int
     state: str
-    """A role, or one of `ABSENT`."""
+    """A role, "learner", "not a member", or one of `ABSENT`."""
     term: int | None = None
 
 
@@ -44,16 +45,29 @@ def spans_of(run: Run, member: int, t_end: int) -> list[RolePeriod]:
     faults = run.faults[(run.faults["target"] == member) & hits_peer(run.faults)]
     kills = faults.loc[faults["kind"].isin(KILLS), "t_start"].tolist()
     changes = [*_changes(run, member, kills), (t_end, "", None)]
-    spans = [RolePeriod(begin, end, state, term) for (begin, state, term), (end, _, _) in pairwise(changes)]
-    spans = [span for span in spans if span.begin < span.end]
+    plain = [RolePeriod(begin, end, state, term) for (begin, state, term), (end, _, _) in pairwise(changes)]
+    spans = [span for span in plain if span.begin < span.end]
+    changed = [each for each in slot_changes(run) if each.slot == member]
+    standings = [(0, each.was) for each in changed[:1]] + [(each.at_ns, each.now) for each in changed]
+    for (begin, standing), (end, _) in pairwise([*standings, (t_end, None)]):
+        if standing != "voter":
+            _overlay(spans, RolePeriod(begin, end, "not a member" if standing in VACANT else "learner"))
+        if standing == "learner":  # it is down only after a kill, and not while it waits to be invited
+            for killed in (each for each in plain if each.begin in kills and begin <= each.begin < end):
+                _overlay(spans, killed._replace(end=min(killed.end, end)))
     pauses = faults[faults["kind"] == "pause"]
-    # Cut each pause out of the spans that it meets, and put a span "paused" in its place.
     for begin, end in zip(pauses["t_start"], pauses["t_end"].fillna(t_end), strict=True):
-        met = slice(bisect_right(spans, begin, key=attrgetter("end")), bisect_left(spans, end, key=attrgetter("begin")))
-        before = [span._replace(end=begin) for span in spans[met][:1]]
-        after = [span._replace(begin=end) for span in spans[met][-1:]]
-        spans[met] = [span for span in (*before, RolePeriod(begin, end, "paused"), *after) if span.begin < span.end]
+        _overlay(spans, RolePeriod(begin, removal_after(run, member, begin, end), "paused"))
     return spans
+
+
+def _overlay(spans: list[RolePeriod], new: RolePeriod) -> None:
+    """Cuts the time of `new` out of the spans that it meets, and puts `new` in its place."""
+    begin, end = new.begin, new.end
+    met = slice(bisect_right(spans, begin, key=attrgetter("end")), bisect_left(spans, end, key=attrgetter("begin")))
+    before = [span._replace(end=begin) for span in spans[met][:1]]
+    after = [span._replace(begin=end) for span in spans[met][-1:]]
+    spans[met] = [span for span in (*before, new, *after) if span.begin < span.end]
 
 
 def leaderless_spans(run: Run) -> tuple[Any, Any]:

@@ -32,6 +32,7 @@ CAMPAIGNS: Final = {
     ),
     "sim-repairs": Entry("Simulate a keeper among nodes that come, drain, die and return.", "tests.simulation.repairs"),
     "sim-clocks": Entry("Check that lease reads are fresh inside the bound on clocks.", "tests.campaigns.clocks"),
+    "sim-members": Entry("Change members at random in simulations, and check each run.", "tests.simulation.members"),
     "sim-catalogue": Entry(
         "Simulate the scenarios of the Ruaft and MIT Raft test suites, on all seeds.",
         "pytest -n 2 --dist worksteal -o timeout=1800 -o faulthandler_timeout=0 tests/simulation/sim/test_catalogue.py",

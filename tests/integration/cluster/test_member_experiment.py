@@ -1,0 +1,40 @@
+"""The program of "Raft by experiment" that changes members has the same gaps on Ray as in a simulation."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+
+from raft_actors import analysis, kv, simulate
+from raft_actors.analysis.stats.roles import spans_of
+from tests.support.repository.blocks import FAULTS_PAGE, each_block
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow_cluster, pytest.mark.usefixtures("ray_cluster")]
+
+PAGE = FAULTS_PAGE.parents[1] / "raft-by-experiment.md"
+
+
+def test_the_gaps_agree_within_100_ms(tmp_path: Path) -> None:
+    (block,) = [each for each in each_block(PAGE, "python") if "def change_members" in each]
+    names: dict[str, Any] = {"__name__": "__main__", "kv": kv, "ray": ray, "time": time}
+    exec(block, names)
+    with simulate() as sim:
+        sim.gather(sim.task(names["write_during_changes"]))
+    kv.start(members=3, data_dir=str(tmp_path / "data"), record_dir=str(tmp_path / "runs"))
+    try:
+        names["write_during_changes"]()
+    finally:
+        kv.shutdown(delete_data=True)
+    (path,) = (tmp_path / "runs").iterdir()
+    run = analysis.load_run(path)
+    real, simulated = analysis.unavailability(run), analysis.unavailability(sim.run)
+    print(real[["kind", "target", "gap_ms", "evidence"]], simulated[["kind", "target", "gap_ms"]], sep="\n")
+    assert real["kind"].tolist() == simulated["kind"].tolist() == ["add", "move_leader", "remove"]
+    assert "down" not in {
+        span.state for member in range(4) for span in spans_of(run, member, run.ops["t_return"].max()) if span.end > 0
+    }
+    assert (real["gap_ms"] - simulated["gap_ms"]).abs().max() <= 100
