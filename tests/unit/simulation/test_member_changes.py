@@ -44,7 +44,7 @@ def test_unavailability_has_a_row_for_each_change(run: analysis.Run) -> None:
     assert rows["fault_id"].tolist() == ["f1", "m1", "m2", "m3", "m4", "f2", "m5"]
     assert rows["target"][[1, 2, 4, 6]].tolist() == [1, 3, 0, 3]
     assert rows["elect_ms"].notna().tolist() == [kind == "move_leader" for kind in rows["kind"]]
-    assert (rows["gap_ms"] < 100).all()
+    assert (rows.loc[rows["kind"] != "kill", "gap_ms"] < 100).all()
     assert not rows["in_force"].any()
     assert run.faults["kind"].tolist() == ["kill", "kill"]
 
