@@ -17,14 +17,14 @@ SHARE_MAX: Final = 1 / 3
 """The share of all cores that other programs may take. `wording.OTHER_PROGRAMS` names it."""
 
 
-class Sample(NamedTuple):
+class CpuSample(NamedTuple):
     at_s: float
     machine_s: float
     own_s: dict[int, float]
     """This and `machine_s` are the CPU time so far: of each of our processes, and of the whole machine."""
 
 
-def sample(*, owns_ray: bool) -> Sample:
+def sample(*, owns_ray: bool) -> CpuSample:
     """`owns_ray`: whether Ray's processes descend from this one. If not, every Ray on this machine counts as ours."""
     others = () if owns_ray else psutil.process_iter(["name"])
     own_s = {}
@@ -34,10 +34,10 @@ def sample(*, owns_ray: bool) -> Sample:
                 with suppress(psutil.Error):
                     own_s[process.pid] = sum(process.cpu_times()[:2])
     times = psutil.cpu_times()
-    return Sample(time.monotonic(), times.user + times.nice + times.system + getattr(times, "steal", 0), own_s)
+    return CpuSample(time.monotonic(), times.user + times.nice + times.system + getattr(times, "steal", 0), own_s)
 
 
-def busy_times_ms(samples: Iterable[Sample]) -> Iterator[int]:
+def busy_times_ms(samples: Iterable[CpuSample]) -> Iterator[int]:
     """Yields the length of each busy time, up to the first calm sample or the last of all."""
     busy_s = 0.0
     for old, new in pairwise(samples):
@@ -56,7 +56,7 @@ def watching_other_programs(note: Callable[[int], object], *, owns_ray: bool) ->
     """During the block, another thread calls `note` with each of `busy_times_ms`, as soon as that time has ended."""
     is_over = threading.Event()
 
-    def samples() -> Iterator[Sample]:
+    def samples() -> Iterator[CpuSample]:
         while not is_over.is_set():
             yield sample(owns_ray=owns_ray)
             is_over.wait(SAMPLE_S)

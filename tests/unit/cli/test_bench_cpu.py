@@ -21,7 +21,7 @@ def test_each_busy_time_is_noted_once(
     """The machine has two cores, of which the benchmark takes one."""
     monkeypatch.setattr(psutil, "cpu_count", lambda: 2)
     samples = [
-        bench_cpu.Sample(2.0 * number, 2.0 * number + cpu_s, {1: 2.0 * number})
+        bench_cpu.CpuSample(2.0 * number, 2.0 * number + cpu_s, {1: 2.0 * number})
         for number, cpu_s in enumerate(accumulate([0, *others_s]))
     ]
     assert list(bench_cpu.busy_times_ms(samples)) == busy_ms
