@@ -15,9 +15,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 from contextvars import ContextVar
-from types import CodeType
 from typing import Any, Final, NamedTuple
-from weakref import WeakKeyDictionary, WeakValueDictionary, ref
+from weakref import WeakKeyDictionary, ref
 
 from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.common.generators import ByGenerator, is_entering, own_frames, running_generators
@@ -40,9 +39,7 @@ class LockScope(LeaseToken):
         self.calls: Final = held.leases.calls
         self.lock: Final = self.calls.store_key, held.name
         self.owner_id: int | None = None
-        """The `id` of what must end it: the frame with its `with` statement or its `acquire`, or its exit stack."""
-        self.acquired_at: tuple[CodeType | None, int] = None, 0
-        """That `acquire`'s code and instruction. A reference to the frame would keep its variables alive."""
+        """The `id` of what must end the block: the frame with its `with` statement, or its exit stack."""
         self.generators = running_generators()
         self._writes = held.writes
         self._is_void = False
@@ -98,8 +95,6 @@ class _Link(NamedTuple):
 _BLOCKS: Final[ContextVar[tuple[LockScope, ...]]] = ContextVar("blocks of locks", default=())
 _ACQUIRED: Final[ContextVar[_Link | None]] = ContextVar("acquired locks", default=None)
 _IN_GENERATORS: Final = ByGenerator[LockScope]()
-_owned: Final = WeakValueDictionary[tuple[int, str], LockScope]()
-"""The scopes that have `acquired_at`, by the `id` of their client's `Calls` and the lock's name."""
 _warned: Final = WeakKeyDictionary[object, set[object]]()
 """The locks that `LockBlock.close` has warned of, by renewer: each process has one, and so has each test's store."""
 
@@ -130,29 +125,18 @@ def _without_superseded(scopes: list[LockScope]) -> Iterable[LockScope]:
     return (scope for scope in scopes if scope.id == newest[scope.lock] or scope.held.is_in_block)
 
 
-def must_release(calls: Any, name: str, ender: object, *, is_endless: bool) -> bool:
-    """Whether the calling code holds this lock, and must continue for it to be released. `ender`: see `BlockSite`.
-
-    Other code may release an `acquire`. So that counts only for an endless wait, and not in a loop that repeats it.
-    """
-    owned = _owned.get((id(calls), name)) if is_endless else None
-    if owned is not None and owned.applies and owned.held.should_renew():
-        code, instruction = owned.acquired_at
-        return any(id(f) == owned.owner_id and f.f_code is code and f.f_lasti != instruction for f in own_frames())
+def is_in_own_block(calls: Any, name: str, ender: object) -> bool:
+    """Whether the calling code is in a block of this lock that only it can end. `ender`: see `BlockSite`."""
     blocks = {each.owner_id for each in of_call(calls, None) if each.held.name == name and each.held.should_renew()}
     return bool(blocks) and not blocks.isdisjoint(map(id, (ender, *own_frames())))
 
 
-def open_acquired(held: Any, *, is_owned: bool) -> LockScope:
-    """Makes the permit fence the calling code, until its release. `is_owned`: whether `must_release` counts it."""
+def open_acquired(held: Any) -> LockScope:
+    """Makes the permit fence the calling code, until its release."""
     if (older := _ACQUIRED.get()) is not None and not older.spare:
         older = _relink(_acquired())
     scope = LockScope(held, is_block=False)
     _ACQUIRED.set(_Link(ref(scope), older, 0 if older is None else older.spare - 1))
-    callers = (each for each in own_frames() if not each.f_globals.get("__name__", "").startswith("raft_actors."))
-    if is_owned and (frame := next((each for each in callers if not is_entering(each)), None)) is not None:
-        scope.owner_id, scope.acquired_at = id(frame), (frame.f_code, frame.f_lasti)
-        _owned[id(scope.calls), held.name] = scope
     return scope
 
 

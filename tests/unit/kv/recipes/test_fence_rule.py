@@ -8,6 +8,7 @@ import contextvars
 import gc
 import inspect
 import itertools
+import math
 import subprocess
 import sys
 import weakref
@@ -638,14 +639,6 @@ def enter_twice(store: kv.Client) -> None:
             stack.enter_context(store.lock("x"))
 
 
-def acquire_twice(store: kv.Client) -> None:
-    held = store.lock("x").acquire()
-    try:
-        store.lock("x").acquire()
-    finally:
-        held.release()
-
-
 NESTED: dict[str, Callable[[kv.Client], Any]] = {
     "locks": lambda s: list(nest(s.lock("x"), s.lock("x"))),
     "wrappers": lambda s: list(nest(wrapper(s.lock("x")), wrapper(s.lock("x")))),
@@ -655,8 +648,6 @@ NESTED: dict[str, Callable[[kv.Client], Any]] = {
     "one exit stack": enter_twice,
     "acquire in a block": lambda s: list(nest(s.lock("x"), acquired(s.lock("x")))),
     "a semaphore's acquire in a block": lambda s: list(nest(s.lock("x"), acquired(s.semaphore("x", permits=1)))),
-    "a block after acquire": lambda s: list(nest(acquired(s.lock("x")), s.lock("x"))),
-    "acquire twice": acquire_twice,
     "elections": lambda s: s.election("x").run(lambda _: s.election("x").run(print)),
 }
 
@@ -678,42 +669,32 @@ class TestABlockOfTheSameLock:
         with pytest.raises(kv.InvalidArgument, match="not reentrant"):
             sim.gather(main(sim.connect().aio))
 
-    @pytest.mark.parametrize("first", ["block", "acquire"])
-    def test_so_does_a_coroutines_acquire(self, sim: Any, first: str) -> None:
+    def test_so_does_an_acquire_that_would_never_return(self, sim: Any) -> None:
         async def main(lock: Any) -> None:
-            async with lock if first == "block" else contextlib.nullcontext():
-                if first == "acquire":
-                    await lock.acquire()
+            async with lock:
                 assert not await lock.acquire(blocking=False)
-                with pytest.raises(kv.InvalidArgument, match="not reentrant"):
-                    await lock.acquire()
+                assert not await lock.acquire(timeout=1)
+                for endless in {}, {"timeout": -1}, {"timeout_s": None}, {"timeout_s": math.inf}:
+                    with pytest.raises(kv.InvalidArgument, match="not reentrant"):
+                        await lock.acquire(**endless)
 
         sim.gather(main(sim.connect().aio.lock("x")))
 
-    def test_acquire_waits_if_other_code_can_release(self, sim: Any) -> None:
-        store = sim.connect().aio
-        lock, semaphore = store.lock("x"), store.semaphore("y", permits=1)
+    def test_waits_for_an_acquire_because_other_code_may_release_it(self, sim: Any) -> None:
+        lock = sim.connect().aio.lock("x")
 
-        async def handle(taken: Any) -> None:
+        async def release_soon() -> None:
             await asyncio.sleep(1)
-            await taken.release()
-
-        async def contend() -> None:
-            await handle(await lock.acquire())
+            await lock.release()
 
         async def main() -> None:
             async with asyncio.TaskGroup() as group:
                 await lock.acquire()
-                group.create_task(contend())  # a child waits for its parent
-                await handle(lock)
-                for _ in range(4):  # a dispatcher waits for its earlier handler
-                    if not await lock.try_acquire():
-                        await lock.acquire()
-                    group.create_task(handle(lock))
-                await handle(await lock.acquire(timeout_s=60))  # as the error advises
-                await semaphore.acquire()
-                group.create_task(handle(semaphore))
-                await handle(await semaphore.acquire())
+                group.create_task(release_soon())
+                await lock.acquire()
+                group.create_task(release_soon())
+                async with lock as held:
+                    assert held.alive
 
         sim.gather(main())
 

@@ -36,7 +36,7 @@ class TestAcquire:
     def test_the_timeout_argument_overrides_the_handles_timeout(
         self, store: kv.Client, api: Api, kind: str, timeout: float
     ) -> None:
-        with meanwhile(0.02, store.lock("x").acquire(blocking=False).release):
+        with meanwhile(0.02, store.lock("x").acquire().release):
             assert api.run(getattr(api.store, kind)("x", timeout_s=0).acquire, timeout=timeout)
 
     def test_acquire_returns_false_during_the_pause_after_a_restore(
