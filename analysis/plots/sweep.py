@@ -187,7 +187,7 @@ def _chosen_parameter(
     of_faults = dict.fromkeys(name for each in runs for name in each.sets.parameters().select_dtypes("number"))
     choices, tags = [*of_faults, *keys], list[str]()
     if not choices or given not in (None, *choices):
-        tags = list(tags_of(source).select_dtypes("number"))
+        tags = list(tags_of(source).select_dtypes("number").columns)
     if not (choices := choices + tags):
         raise ConfigError(
             "pass a run whose operations met a fault with a numeric parameter, such as `drop` or `delay`, or a step "

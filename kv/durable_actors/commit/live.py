@@ -198,7 +198,7 @@ class LiveObject:
         self._tracker = tracker
         self.committer = committer
         self._deferred_changes = deferred
-        watch = containers_of_entities if self.has_neighbours else ClassContainers
+        watch: Callable[..., ClassContainers] = containers_of_entities if self.has_neighbours else ClassContainers
         self._class_containers = watch(type(self.actor), self._settings.transient)
         self.unsent = StateCheckpoint()
         self._author = None

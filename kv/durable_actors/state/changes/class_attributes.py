@@ -67,7 +67,8 @@ class ClassContainers:
         for name, container in found:  # the list grows
             if id(container) in watched or id(container) in self._ignored:
                 continue
-            copy = next(base for base in _CONTAINERS if isinstance(container, base))(container)
+            plain_type: Any = next(base for base in _CONTAINERS if isinstance(container, base))
+            copy = plain_type(container)
             if fits := len(copy) <= items_left:
                 items_left -= len(copy)
                 for item in copy.values() if isinstance(copy, dict) else copy:

@@ -78,9 +78,9 @@ def changeable_parts(value: Any, actor: object) -> list[Any]:
     replaces a `__dict__` that a `cached_property` may fill, because only its owner can tell that from a change."""
     memo = cpython.memo_of(_search(values := [value], [actor], ()))
     parts = [part for _, part in sorted(memo.values(), key=itemgetter(0)) if part is not values and part is not actor]
-    parts = [part for part in parts if type(part) not in SCALARS and can_change(part)]
-    caches = {id(getattr(part, "__dict__", None)) for part in parts if cached_names(type(part))}
-    return [None if id(part) in caches else part for part in parts]
+    changeable: list[object] = [part for part in parts if type(part) not in SCALARS and can_change(part)]
+    caches = {id(getattr(part, "__dict__", None)) for part in changeable if cached_names(type(part))}
+    return [None if id(part) in caches else part for part in changeable]
 
 
 def _copied_by_getstate(value: Any) -> list[Any]:
