@@ -3,7 +3,6 @@
 search.py         the public call: a first run without faults, and then the runs with faults
 outline.py        what the first run shows: the clients, the tasks, and the times of their writes
 outside.py        where the tasks change the outside world in that run
-files.py          which files belong to the outside world
 machine_check.py  checks in other processes that a user's class is deterministic
 schedule.py       the faults of each run
 stalls.py         brief pauses of tasks, which reorder their calls

@@ -34,11 +34,11 @@ class Outline:
     crash_points: dict[tuple[int, str], object] = field(default_factory=dict)
     """The line of code at each point that `explore` defines, by its microsecond and task. With the drivers'."""
     missed_crash_points: dict[str, Place | None] = field(default_factory=dict)
-    """By task: a line that changes the outside world, and has no wait between it and the next change or the end."""
+    """By task: a line that changes the outside world, in a turn with two such changes."""
     unreadable: type | None = None
     """The class of a part of the outside world whose changes cannot be seen."""
     unwaiting_tasks: set[str] = field(default_factory=set)
-    """The tasks that have begun a write without blocking, so that no kill could come before their next step."""
+    """The tasks that have changed a file, or begun a write without blocking. No kill could precede their next step."""
     has_calls: bool = False
     has_begun_task: bool = False
     has_task_calls: bool = False
@@ -88,8 +88,10 @@ class _Watcher:
     def _note_turn(self, task: str) -> None:
         self._outside.check()
         places = self._outside.places
-        if not self._is_done and (len(places) > 1 or (places and self._sim._tasks[task].has_ended)):
-            self._outline.missed_crash_points.setdefault(task, places[0] or places[-1])
+        if self._outside.has_used_files:
+            self._sim._unwaiting_tasks.add(task)
+        if not self._is_done and len(places) > 1:
+            self._outline.missed_crash_points.setdefault(task, places[0] or places[1])
         if (effects := (self._sim._ray.call_count, self._outside.state)) != self._effects or places:
             self._effects = effects
             self._sim._time.after(1, self._note_crash_point, task)
@@ -203,10 +205,10 @@ def _require_targets(outline: Outline, sim: Simulation[Any]) -> None:
             "__getstate__ returns its content"
         )
     for task, place in outline.missed_crash_points.items():
-        if task not in outline.drivers:
-            raise ConfigError(
-                f"the task {task!r} changes the outside world twice without waiting, near {place}, or returns right "
-                "after a change, so no kill could come in between: call time.sleep(0) after the first change. If two "
-                "are one atomic step, make both in a method of an object that you pass to sim.outside. Files that the "
-                "scenario or its tasks write belong to the outside world"
+        if task not in outline.drivers and not (sim._ray.batch_writes and task in outline.unwaiting_tasks):
+            raise ConfigError(  # for an unwaiting task, the run with `batch_writes=False` decides
+                f"the task {task!r} changes the outside world twice without waiting, near {place}, so no kill could "
+                "come between the changes: call time.sleep(0) after the first. If they are one atomic step, or hold a "
+                "lock, make both in a method of an object that you pass to sim.outside. Files and SQLite databases "
+                "belong to the outside world"
             )

@@ -15,9 +15,9 @@ from contextlib import suppress
 from types import FrameType, MappingProxyType
 from typing import Any, Final
 
-from raft_actors.simulation.explore import files
 from raft_actors.simulation.places import Place, is_users
-from raft_actors.simulation.tasks.variables import CACHE, FUNCTION_ATTRIBUTES, Variables, pickled_parts
+from raft_actors.simulation.tasks import files
+from raft_actors.simulation.tasks.variables import CACHE, Variables, pickled_parts
 from raft_actors.simulation.threads import this_thread
 
 CHECKS_PER_STEP: Final = 3
@@ -58,12 +58,10 @@ class OutsideChanges:
     def begin_turn(self) -> None:
         self.state, self._steps = self._read(), Counter[object]()
         self._read_files()
-        self._emptied: set[str] = set()
-        """The files that this turn has created or truncated. Filling one is part of the same change."""
-        members = [each for thing in self._outside.values() for _, each in inspect.getmembers_static(thing)]
-        wrappers = [each for each in members if type(each) in (staticmethod, classmethod, property)]
-        members += [getattr(each, name, None) for each in wrappers for name in FUNCTION_ATTRIBUTES]
-        self._methods = {each.__code__ for each in members if inspect.isfunction(each)}
+        self.has_used_files = False
+        self._filling, self._filled = set[str](), set[str]()
+        """A file that was opened anew just before this turn. A kill can find it empty, so filling it is one change."""
+        self._members = files.members_of(self._outside.values())
         self._line: Place | None = None
         self.places: list[Place | None] = []
         """The line of each change in this turn; None for the line at which the turn has begun."""
@@ -75,7 +73,10 @@ class OutsideChanges:
             for frame, _ in reversed(list(traceback.walk_stack(inspect.currentframe()))):
                 frame.f_trace = self._trace(frame, "call", None)
 
-    def _add_file(self, path: str) -> None:
+    def _add_file(self, path: str, is_filling: bool) -> None:
+        self.has_used_files = True
+        if is_filling:
+            self._filling.add(path)
         if path not in self._files:
             self._files[path] = files.state_of(path)
         self.follow()
@@ -83,7 +84,7 @@ class OutsideChanges:
     def _trace(self, frame: FrameType, event: str, _: object) -> Any:
         if event == "call" and (
             not is_users(sys.modules.get(frame.f_globals.get("__name__", "")))
-            or any(each.f_code in self._methods for each, _ in traceback.walk_stack(frame))
+            or files.is_in_method(frame, self._members)
         ):
             return None
         line = Place(frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name)
@@ -96,10 +97,11 @@ class OutsideChanges:
     def check(self) -> None:
         """Must also follow each turn, whose last line may have made a change before it waits."""
         state, changed = self._read(), self._read_files()
-        if state != self.state or changed - self._emptied:
+        if state != self.state or changed - self._filled:
             self.state = state
             self.places.append(self._line)
-        self._emptied = {path for path in self._emptied | changed if self._files[path] == files.EMPTY}
+        self._filled |= changed & self._filling
+        self.has_used_files |= bool(changed)
 
     def _read_files(self) -> set[str]:
         """Returns the paths of those that have changed."""

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 from raft_actors.cluster.caller.arguments import record_root
 from raft_actors.cluster.caller.progress import QUIET_S, ProgressLog, refreshing
@@ -18,7 +18,7 @@ from raft_actors.errors import ConfigError, Counterexample, WrongArgumentType
 from raft_actors.kv.testing.determinism import reject_in_other_process
 from raft_actors.recording.schema import SKEW_CLOCK
 from raft_actors.simulation.explore.machine_check import AppliedCommands
-from raft_actors.simulation.explore.outline import first_run
+from raft_actors.simulation.explore.outline import Outline, first_run
 from raft_actors.simulation.explore.report import (
     NO_STORY,
     code_of,
@@ -31,6 +31,11 @@ from raft_actors.simulation.explore.shrinking import shorten, shrink
 from raft_actors.simulation.explore.story import frame_of, run_and_log_calls, text_of
 from raft_actors.simulation.explore.trial import Trial, TrialResult
 from raft_actors.simulation.simulation import Simulation
+
+KEEPS_STATE: Final = (
+    "{} differs from the first run before any fault, so kills would miss their crash points: keep no state between "
+    "runs, as in a global or a file, and create or reset it in the scenario instead"
+)
 
 
 @checked()
@@ -46,10 +51,10 @@ def explore(
 
     A first run has no faults, and shows the scenario's *crash points*: the moments before and after each write, remote
     call and reply of a task or an actor, and after each change of a file or of an object of `sim.outside`. If writes
-    leave in batches, a run with `batch_writes=False` adds the points between them. Every other run tries a kill at the
-    next point. The remaining runs cut clients off; kill and pause the tasks; kill, pause and separate members; slow
-    down disks; lose, repeat and reorder messages; and stall tasks briefly, to reorder their calls. Each fault ends by
-    itself. Most runs take frequent snapshots, unless `config` sets `snapshot_log_bytes`.
+    leave in batches or files change, a run with `batch_writes=False` adds the points in between. Every other run tries
+    a kill at the next point. The remaining runs cut clients off; kill and pause the tasks; kill, pause and separate
+    members; slow down disks; lose, repeat and reorder messages; and stall tasks briefly, to reorder their calls. Each
+    fault ends by itself. Most runs take frequent snapshots, unless `config` sets `snapshot_log_bytes`.
 
     Any error that leaves the scenario is a failure, and so is a member that was stopped for its state or for its
     class's error. After three seconds, the progress is printed to stderr.
@@ -123,14 +128,7 @@ def _search(
             raise Counterexample(message, code=code, faults=[], runs=0, run=run, story=story) from flaw
     calm_runs = [(replace(calm, calm_s=first.ended_s), outline)]
     if outline.unwaiting_tasks - outline.drivers and calm.options.get("batch_writes", True):
-        # On Ray a write may leave while its task computes, but here computing takes no time, so it needs this run.
-        second, unbatched = first_run(replace(calm, options={**calm.options, "batch_writes": False}), AppliedCommands())
-        if second.error is not None:
-            raise ConfigError(  # no counterexample, because this run is slower than a real client
-                f"the scenario fails with simulate(batch_writes=False), which explore needs for the crash points "
-                f"between writes ({type(second.error).__name__}: {second.error}). There each write ends before the "
-                "next begins: lengthen your timeouts, or make fewer writes"
-            ) from second.error
+        second, unbatched = _unbatched_run(first, outline)
         if unbatched.crash_points.keys() != outline.crash_points.keys():
             calm_runs.append((replace(second.trial, calm_s=second.ended_s), unbatched))
     crashes, others = crash_trials(*calm_runs), trials(*calm_runs[0])
@@ -144,13 +142,30 @@ def _search(
         rows = [row for row in result.sim.faults.faults() if row["params"]["took_effect"] and row["kind"] != SKEW_CLOCK]
         effective.update(row["kind"] for row in rows)
         if is_crash and not rows:
-            raise ConfigError(
-                f"run {number} differs from the first run before any fault, so its kill has missed: keep no state "
-                "between runs, as in a global or a file, and create or reset it in the scenario instead"
-            )
+            raise ConfigError(KEEPS_STATE.format(f"run {number}"))
     faults = dict(effective.most_common())
     tried = {"runs": runs, "crash_points": len(crashes), "crash_points_tried": tried_count, "faults": faults}
     return tried | {"drivers_never_killed": sorted(outline.drivers)}
+
+
+def _unbatched_run(first: TrialResult, outline: Outline) -> tuple[TrialResult, Outline]:
+    """On Ray a write may leave while its task computes, but here computing takes no time, so it needs this run."""
+    calm = first.trial
+    try:
+        second, unbatched = first_run(replace(calm, options={**calm.options, "batch_writes": False}), AppliedCommands())
+        if second.error is not None:
+            raise ConfigError(  # no counterexample, because this run is slower than a real client
+                f"the scenario fails with simulate(batch_writes=False), which explore needs for the crash points "
+                f"between writes ({type(second.error).__name__}: {second.error}). There each write ends before the "
+                "next begins: lengthen your timeouts, or make fewer writes"
+            ) from second.error
+    except ConfigError:
+        if _is_same(first, calm.run()):
+            raise
+    else:  # a task that finds its files from the first run may skip the changes that this run was to separate
+        if outline.missed_crash_points.keys() <= unbatched.unwaiting_tasks | outline.drivers:
+            return second, unbatched
+    raise ConfigError(KEEPS_STATE.format("the second run"))
 
 
 def _check_arguments(scenario: object, runs: object, seed: object) -> None:

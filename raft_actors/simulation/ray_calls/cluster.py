@@ -81,6 +81,8 @@ class VirtualRay:
         self.numbers, self.call_count = itertools.count(1), 0
         self.outside: dict[int, object] = {}
         """The things of `Simulation.outside`, by their ids."""
+        self.batch_writes = True
+        """That of `simulate`."""
         self.variables = Variables(self.outside)
         time.before_scenario = self.variables.check
         self.actors: dict[str, Actor] = {}

@@ -19,14 +19,13 @@ from raft_actors.kv.client import AsyncClient, Client
 from raft_actors.kv.recipes.election import AsyncElection, Election
 from raft_actors.kv.recipes.handle import Handle
 from raft_actors.simulation.ray_calls import internals
+from raft_actors.simulation.tasks.files import STEP_S
 from raft_actors.simulation.tasks.process import TaskProcess, requester_of
 from raft_actors.simulation.tasks.retries import TASK_RETRIES, USED_UP, Retries, with_reason
 from raft_actors.simulation.virtual_time import VirtualTime
 
 RETRY_US: Final = 1000
 """From an exception to the next attempt."""
-RETURN_S: Final = 1e-5
-"""From a function's end to its result, if there is an outside world."""
 
 
 def plain_function(function: Any) -> Callable[..., Any]:
@@ -156,8 +155,8 @@ class SimulatedTask:
             value = self._call(process)
             if not (self.is_plain or self.is_remote):
                 finish_task(is_method=True)  # a function with `@ray.remote` waits for its submitted writes, as on Ray
-            if process.ray.outside and not self.is_remote:  # as before a reply, a kill can follow the last change
-                process.wait_until(None, RETURN_S)
+            if (process.ray.outside or not process.ray.batch_writes) and not self.is_remote:
+                process.wait_until(None, STEP_S)  # as before a reply, a kill can follow the last change
         except BaseException as failure:
             error = failure
         if not process.is_alive:

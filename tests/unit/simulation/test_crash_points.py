@@ -276,19 +276,21 @@ class TestCrashPoints:
 
         assert fails_at_a_crash_point(scenario)
 
-    def test_a_kill_that_misses_is_no_pass(self, tmp_path: Path) -> None:
+    @pytest.mark.parametrize(("marker", "run"), [("scenario", "run 1"), ("task", "the second run")])
+    def test_a_kill_that_misses_is_no_pass(self, tmp_path: Path, marker: str, run: str) -> None:
         done = tmp_path / "done"
 
         def work() -> None:
             if not done.exists():
                 kv.connect(timeout_s=None).put("a", 1)
-                done.touch()
-                time.sleep(0)
+                if marker == "task":
+                    done.touch()
 
         def scenario(sim: Sim) -> None:
             sim.gather(sim.task(work))
+            done.touch()
 
-        with pytest.raises(ConfigError, match="run 1 differs from the first run"):
+        with pytest.raises(ConfigError, match=f"{run} differs from the first run"):
             explore(scenario, members=1, runs=4)
         assert (
             explore(lambda sim: (done.unlink(missing_ok=True), scenario(sim)), members=1, runs=4)["crash_points_tried"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import functools
 import importlib
 import io
@@ -288,8 +289,11 @@ def text_of(path: str) -> str:
 
 class Book:
     def add(self, path: str, line: str) -> None:
-        append(f"{path}.new", text_of(path) + line)
+        Path(f"{path}.new").write_text(text_of(path) + line)
         Path(f"{path}.new").replace(path)
+
+    def pay(self, path: str) -> None:
+        under_a_lock(path, self)
 
 
 def paying(folder: Path, work: Callable[[str, Book], object]) -> Callable[[Sim], None]:
@@ -300,7 +304,9 @@ def paying(folder: Path, work: Callable[[str, Book], object]) -> Callable[[Sim],
 
     def scenario(sim: Sim) -> None:
         path = f"{tempfile.mkdtemp(dir=folder)}/ledger"
-        sim.gather(sim.task(pay, path, sim.outside(Book()) if work is in_a_method else Book()))
+        sim.gather(
+            sim.task(pay, path, sim.outside(Book()) if work in (in_a_method, under_a_lock_in_a_method) else Book())
+        )
         assert text_of(path).count("payment") <= 1, "paid twice"
 
     return scenario
@@ -324,33 +330,75 @@ def kept_open(path: str, _: Book, wait: Callable[[], object] = lambda: time.slee
     time.sleep(0)
 
 
+def without_waits(path: str, _: Book) -> None:
+    append(path, "payment")
+    append(path, "receipt")
+
+
+LOCK = threading.Lock()
+
+
+def under_a_lock(path: str, book: Book) -> None:
+    with LOCK:
+        without_waits(path, book)
+
+
+def under_a_lock_in_a_method(path: str, book: Book) -> None:
+    book.pay(path)
+
+
+def under_a_file_lock(path: str, book: Book) -> None:
+    with open(f"{path}.lock", "a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        without_waits(path, book)
+
+
+def in_a_scratch_folder(path: str, _: Book) -> None:
+    with tempfile.TemporaryDirectory(dir=Path(path).parent) as folder:
+        with open(f"{folder}/ledger", "wb") as file:
+            file.write(bytes(2**20))  # too large for the buffer
+            file.write(b"payment, receipt")
+        Path(file.name).replace(path)
+
+
 class TestFiles:
     @pytest.mark.parametrize(
         "work",
-        [functools.partial(in_two_steps, append), functools.partial(in_two_steps, insert), in_a_method, kept_open],
+        [without_waits, functools.partial(in_two_steps, insert), in_a_method, kept_open],
     )
     def test_a_kill_follows_each_change_and_the_code_repeats_it(self, work: Any, tmp_path: Path) -> None:
         with pytest.raises(Counterexample, match="paid twice") as raised:
-            explore(scenario := paying(tmp_path, work), members=1, runs=4)
+            explore(scenario := paying(tmp_path, work), members=1, runs=8)
         with pytest.raises(AssertionError, match="paid twice"):
             exec(raised.value.code, {"scenario": scenario})
 
-    @pytest.mark.parametrize(
-        "work",
-        [
-            functools.partial(kept_open, wait=lambda: None),
-            lambda path, book: (book.add(path, "payment"), time.sleep(0)),  # the book is no outside object
-            lambda path, _: Path(path).touch(),
-            lambda path, _: Path(f"{path}s").mkdir(),
-        ],
-    )
+    def test_a_kill_finds_a_file_empty_that_is_overwritten_in_place(self, tmp_path: Path) -> None:
+        def work(path: str, _: Book) -> None:
+            assert text_of(path) or not Path(path).exists(), "the file is empty"
+            Path(path).write_text("checkpoint")
+
+        with pytest.raises(Counterexample, match="the file is empty"):
+            explore(paying(tmp_path, work), members=1, runs=4)
+
+    @pytest.mark.parametrize("work", [functools.partial(kept_open, wait=lambda: None), under_a_lock, under_a_file_lock])
     def test_a_change_that_no_kill_could_follow_is_rejected(self, work: Any, tmp_path: Path) -> None:
         with pytest.raises(ConfigError, match=r"test_false_passes\.py.*time\.sleep\(0\)"):
-            run_without_faults(paying(tmp_path, work))
+            explore(paying(tmp_path, work), members=1, runs=1)
 
-    def test_one_write_passes(self, tmp_path: Path) -> None:
-        scenario = paying(tmp_path, lambda path, _: (append(path, "payment, receipt"), time.sleep(0)))
-        assert explore(scenario, members=1, runs=2)["crash_points"] == 1
+    @pytest.mark.parametrize(
+        "work",
+        [lambda path, book: book.add(path, "payment, receipt"), in_a_scratch_folder, under_a_lock_in_a_method],
+    )
+    def test_a_correct_program_passes_unchanged(self, work: Any, tmp_path: Path) -> None:
+        result = explore(paying(tmp_path, work), members=1, runs=12)
+        assert result["crash_points_tried"] == result["crash_points"] > 0
+
+    def test_files_that_are_left_from_the_first_run_are_no_pass(self, tmp_path: Path) -> None:
+        with (
+            mock.patch.object(tempfile, "mkdtemp", return_value=tmp_path),
+            pytest.raises(ConfigError, match=r"the second run differs.*keep no state"),
+        ):
+            explore(paying(tmp_path, without_waits), members=1, runs=1)
 
     def test_imports_logs_and_prints_are_no_changes(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (tmp_path / "imported_late.py").touch()
