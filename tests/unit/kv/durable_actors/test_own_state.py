@@ -204,7 +204,8 @@ def test_an_object_never_loads_the_state_that_another_user_has_made_after_a_dele
     def run(self: Any) -> None:
         self.count = 1
         while pending:
-            (thread := threading.Thread(target=pending.pop())).start()
+            thread = threading.Thread(target=pending.pop())
+            thread.start()
             thread.join()
 
     ann = kv.durable(type("Notes", (Lines,), {"__init__": direct, "run": run}))("ann")

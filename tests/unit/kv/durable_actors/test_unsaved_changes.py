@@ -102,7 +102,8 @@ class TestClassAttributes:
 
         def change(self: Any) -> None:
             self.done.append(1)
-            (thread := threading.Thread(target=interfere)).start()
+            thread = threading.Thread(target=interfere)
+            thread.start()
             thread.join()
 
         teams = durable({"done": []})()
