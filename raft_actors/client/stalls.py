@@ -2,7 +2,8 @@
 
 The sender thread ends each operation at its deadline, unless that thread is stalled, for example inside a call of Ray.
 A blocking caller then ends its own wait. A timer for each awaited operation would slow every call, so each event loop
-has one timer, which checks the loop's operations once a second.
+has one timer, which checks the loop's operations once a second. Either way, the call raises `Timeout` about
+`WAIT_GRACE_S` late, with the outcome "unknown".
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ answer arrives in another thread, which calls `wake` and so cancels the gate. A 
 `ray.wait` returns. If the anchor ends first, the main thread begins a new anchor and a new gate.
 
 A waiting process thus sends one call to one server every `HOLD_S`. If no server accepts the anchor, the task keeps its
-CPU.
+CPU. That happens while no server process exists, and once every server holds the anchors of 1,024 tasks.
 """
 
 from __future__ import annotations
