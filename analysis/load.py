@@ -56,6 +56,16 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
 
     A run that has reached its size limit lacks its oldest rows. `Run.gaps` says how many, and until when.
 
+    A run of an older release has these limits:
+
+    - 3.1 or earlier: it has no spans.
+    - 3.0 or earlier: it has no stalls of disks.
+    - 2.3 or earlier: `explain`, `plot_breakdown` and `plot_logs` raise `RunError`. The check misses early expiries,
+      wrongly failed conditions, and the keys of later `delete_prefix` steps.
+    - 2.2 or earlier: it reveals values, and has unkeyed hashes of durable states. It has no stall events, so a row
+      without a warning may have been disturbed. Each message met only the newest matching fault of each kind.
+    - Format 12 or lower: a late RPC between members has the outcome "ok".
+
     Args:
         path: The run's directory.
         ops: Loads only these columns of the frame `ops` and `OPS_ALWAYS`, for runs that do not fit in memory. A

@@ -17,7 +17,8 @@ way: past the key's next write, if the key has the refuted version at the call's
 
 A write of unknown outcome is taken to have happened only if a call saw a version that it can explain. So a run needs
 the full checkers if an expiry or `delete_prefix` has removed a key, or if a timed-out write shows only in the result of
-a later append.
+a later append. So does a run with a write that was rejected for its type, or with a value from before the run, or in
+which a timed-out delete has removed a key.
 """
 
 from __future__ import annotations

@@ -241,7 +241,9 @@ def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
     - A scan also becomes a get that found nothing, for each key of the history that is in its range but not in its
       result. A `delete_prefix` becomes a delete of each key in its range. Both omit the keys that other calls show to
       be missing then (absences.py).
-    - The end of a lease and the expiry of a key have no row. Deletes of unknown outcome represent them.
+    - The end of a lease and the expiry of a key have no row. Deletes of unknown outcome represent them. So a timed-out
+      write with a lease or `ttl_s` can excuse one loss of any later value of its key. For a key with appends or adds,
+      an expiry can do so until the next answered put or delete.
     - A commit without an answer becomes an operation for each of its branches.
     - Stale reads are omitted, because they promise nothing that a history could break.
     - Operations whose row names no keys are omitted too. `unnamed_writes` and `unnamed_reads` count them.

@@ -10,6 +10,25 @@ Each process measures durations on its own clock, and the durations are nested:
 What a duration has beyond the ones inside it is a part too: the client's network, the server's queue, and the members'
 network. The *deciding call* is the append whose reply let the leader commit the entry. Rows are joined by member, term
 and log index. Only elections and stalls are compared with another clock, and nothing here reads the injected faults.
+
+Special cases:
+
+- If the leader's own disk completes the majority, all the time from the append to the commit is "disk".
+- If the leader was elected after the invocation, "no leader" lasts from the last append that the winner answered as a
+  follower until its election.
+- Operations that share a batch, as those of all clients of a process can, have the same parts once it is sent.
+- An attempt that the server rejects, and the pause after it, are "client queue".
+- If a client repeats a write that was only slow, the parts describe the slower attempt, provided that it was applied
+  in time. The rest is "lost calls" and "finding leader".
+- A stall of the server is "server queue", and so is up to 0.5 s before it. A stall under 0.75 s may go unrecorded, and
+  the time in which a message stayed unread then counts as network.
+- A read's wait for earlier entries is "applying". Stale reads, and reads under a valid lease, have no "confirming
+  leader".
+- A failure's last call is "unanswered". Its search for the leader is "no leader" while there is none, which is known to
+  about 0.5 s.
+- A `flush`, and an operation whose rows of `logs` are missing, are "unexplained".
+
+For the cause, a wait in a queue counts towards the batches or the entry ahead, for at most the time that those took.
 """
 
 from __future__ import annotations

@@ -10,6 +10,19 @@ each of its parts the same share. Time that nothing covers is the span's `wait`,
     parts      own       lock wait  hand-over        own code     own
 
 Only a hand-over compares the clocks of two clients.
+
+Special cases:
+
+- If a transaction's attempt conflicts, that attempt, the user's function and the pause are "conflict". Lost calls and
+  searches for the leader keep their names.
+- A "hand-over" begins when the last `release`, `put` or `ack` was answered. There is none after an expiry, for a
+  delayed item, or after a transaction.
+- The time in which a `release` or an `ack` waits for submitted writes is "client queue".
+- An operation that the span submits and does not wait for still takes its time from "own code", unless it outlives the
+  span. A call to another store is "own code".
+- A span that never ends has null parts and no latency, and its cause is what it was last waiting for.
+
+The report leaves out the spans `run`, `observe` and `next`, because they are long by design.
 """
 
 from __future__ import annotations

@@ -20,6 +20,10 @@ Rows take the way that is still open:
     `ray.shutdown()`, then `ray.init()`  the recorder actor is looked up again
     the run has ended                    the rows are discarded; if a newer run lacks writes for that, it reports a gap
 
+So a write in an exit handler succeeds only if the client is already connected to a leader on its node. Otherwise it
+raises `ClientClosed` at once, and `kv.status` raises `UnsupportedEnvironment` there. The same holds in the `__del__` of
+an actor that is in a reference cycle.
+
 A process that gives its operations due times is a *driver* of an experiment. A second thread records its stalls,
 because they would pass for slow answers of the store.
 """

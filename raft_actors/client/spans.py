@@ -2,10 +2,18 @@
 
 A span is a call that waits or consists of several operations, or a request that the user has marked with `span`. Each
 operation and span records the innermost span around it. As with locks, the spans of a thread or task are in a context
-variable, and those of a generator are found by its frame. But a span leaves out its generator's consumer.
+variable, and those of a generator are found by its frame. What a block covers:
+
+- The asyncio tasks that it creates and its `asyncio.to_thread` calls, until the block ends. Not a thread pool's work.
+- In a generator, the generator's operations, wherever its steps run, but not those of its consumer. An asyncio task
+  that either has started belongs to the span only while the generator runs, and not while it is suspended at a `yield`.
+- In a `@contextmanager` or a pytest fixture, the code that these enclose.
+
+If threads or tasks share one span object, each block has its own row.
 
 A span gets its row when it ends. One that stays open also gets a row without an end (`record_unfinished`), because its
-caller may be killed, or wait forever. Recording takes no lock, waits for nothing, and draws no random number.
+caller may be killed, or wait forever. On Ray, a kill within 0.5 s of a span's start may still leave no row. Recording
+takes no lock, waits for nothing, and draws no random number.
 """
 
 from __future__ import annotations

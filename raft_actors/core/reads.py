@@ -12,6 +12,10 @@ The argument. A read that arrives at leader L of term T must see every write ack
 Hence messages carry the number of the round (`beat`) that was current when they were sent, a read notes the next
 round's number, and only answers that echo this number or a later one confirm it. An answer to an older message, held
 back by the network until after the read arrived, carries an older number.
+
+So a read waits for no disk, except in two cases. A new leader may have to commit one entry first (step 1). And appends
+that wait for a follower's disk may fill all four of its threads, which leaves none for a heartbeat. That takes repeated
+appends after a loss, or an `appends_in_flight_max` above its default of 3.
 """
 
 from __future__ import annotations

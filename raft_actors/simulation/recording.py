@@ -3,6 +3,15 @@
 The recorder is the `Recorder` of the simulation's clients, and the `Observer` of its members. It writes in the
 simulation's thread whenever enough rows have gathered, so it drops none. Nothing in a row depends on the machine, the
 process or the real time: one seed gives equal frames.
+
+The run's plots and reports name the seed. It differs from a run on Ray in these ways:
+
+- It begins at a fixed date, before the first election. Rows of one virtual instant are a nanosecond apart.
+- `cpu_percent`, `rss_bytes` and `longest_stall_ms` are null, and `calls` and `commits` are empty. Only servers report
+  stalls, and applying takes no time.
+- The RPCs `hello` and `report_hashes` get no answer, so their latency ends when they arrive.
+- A server with a skewed clock measures `server_wait_us` and its stalls by that clock, which misleads `explain`.
+- A killed member loses no rows. A fault that is in force at the end has no `t_end`.
 """
 
 from __future__ import annotations

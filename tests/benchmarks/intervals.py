@@ -2,6 +2,18 @@
 
 The true percentile of a condition is taken to be that of all its seeds together. A *sweep* is five seeds of each
 condition. Sweeps are drawn at random from the seeds, so their figures rest on fewer independent cases than `DRAWS`.
+
+The figures below are in per cent. They are for 40 runs of 1,000 puts in each of five conditions: no loss; 1, 5 and 10 %
+loss; and slow disks. The last column has `ARGS="--requests-only --seed=74000"`.
+
+                                                                  requests and replies lost    only requests lost
+    intervals of one run that contain the true p50, p90, p99      97, 99, 94                   99, 97, 94
+    the same, of five runs                                        98, 98, 95                   98, 97, 98
+    median width relative to p50, p90, p99, of one run            9, 14, 13                    8, 13, 24
+    the same, of five runs                                        5, 6, 33                     3, 5, 41
+    p99 has no interval, of one run and of five                   28, 8                        19, 4
+    `compare` claims a difference between equal sweeps            1                            1
+    `compare` calls a p50 "slower" that is 1.2 times as long      81                           100
 """
 
 from __future__ import annotations

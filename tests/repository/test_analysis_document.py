@@ -63,7 +63,7 @@ def test_every_column_of_an_answer_is_explained(tmp_path: Path) -> None:
         "compare": analysis.compare(run, run).drop(columns="op"),
     }
     sections = DOCUMENT.read_text().split("\n#")
-    (overview,) = (each for each in sections if "\n| `leader_gaps` |" in each)
+    (overview,) = (each for each in sections if "\n| answer of | columns |" in each)
     explained = dict(re.findall(r"^\| `(\w+)` \| (.*) \|$", overview, re.MULTILINE))
     for section in sections:  # an answer with many columns has a table of its own
         if heading := re.match(r"#+ Columns of `(\w+)`", section):

@@ -2,6 +2,15 @@
 
 A call *waits* in its caller until its arguments and the actor are ready. It is then *sent*, and stays so until its
 reply has left the actor's process. If that process dies, each sent call spends a retry, even one that had not begun.
+
+These rules are Ray's too:
+
+- A new call waits for an actor's restart only if the class has `max_task_retries`.
+- A constructor that raises is not retried. Each call of that actor raises `ActorDiedError`.
+- Arguments above 100 KiB die with the process that passed them, and an actor cannot restart without its arguments.
+- An actor ends with its last handle, not counting those of `get_actor`. A job ends when its driver returns.
+- A crashed actor keeps its name until it is killed, or loses its last handle or its owner. Until then, `get_if_exists`
+  returns the dead actor. A detached actor's name is free once it has no restart left.
 """
 
 from __future__ import annotations
