@@ -23,12 +23,14 @@ ITEMS_MAX: Final = 100_000
 """Bounds the items that a call compares, over all containers. Of those that do not fit, it compares the lengths."""
 CONTAINER_ITEMS: Final = 100
 """Looking at one container takes about as long as comparing this many items."""
+KEY_ITEMS: Final = 10
+"""A key of a dict or set counts as this many items, because comparing it takes a lookup."""
 _CONTAINERS: Final = (list, dict, set, deque, bytearray)
 _ADVICE: Final = "create it in __init__, or list it in transient= if it is a cache or a constant"
 _CHANGED: Final = f"%s has changed, but belongs to the class and is not saved: {_ADVICE}"
 _LARGE: Final = (
-    f"%s is large, and belongs to the class, which is not saved. Every call searches up to {ITEMS_MAX:,} items of the "
-    f"class for a change, and can miss one in the rest: {_ADVICE}"
+    "%s is large, and belongs to the class, which is not saved. Every call searches only a part of it for a change, "
+    f"and can miss one in the rest: {_ADVICE}"
 )
 
 
@@ -69,14 +71,15 @@ class ClassContainers:
                 continue
             plain_type: Any = next(base for base in _CONTAINERS if isinstance(container, base))
             copy = plain_type(container)
-            if fits := len(copy) <= items_left:
-                items_left -= len(copy)
+            item_count = len(copy) * (KEY_ITEMS if isinstance(copy, dict | set) else 1)
+            if fits := item_count <= items_left:
+                items_left -= item_count
                 for item in copy.values() if isinstance(copy, dict) else copy:
                     if isinstance(item, _CONTAINERS) and items_left >= CONTAINER_ITEMS:
                         items_left -= CONTAINER_ITEMS
                         found.append((name, item))
             watched[id(container)] = _Watched(name, container, copy, fits)
-            if not fits or items_left < ITEMS_MAX // 2:
+            if not fits or items_left < CONTAINER_ITEMS:
                 warn_once(_LARGE, name)
         self._watched = list(watched.values())
 

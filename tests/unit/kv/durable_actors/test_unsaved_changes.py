@@ -87,10 +87,13 @@ class TestClassAttributes:
             cls.done.append(number)
             assert teams.run(lambda self: (len(self.cache), self.done)) == (number + 1, cls.done)
 
-    def test_a_container_beyond_the_bound_is_named_at_the_start(self, caplog: pytest.LogCaptureFixture) -> None:
-        durable({"words": [0] * (ITEMS_MAX + 1)}, transient=("words",))()
+    @pytest.mark.parametrize("words", [[0] * (ITEMS_MAX + 1), dict.fromkeys(range(10_001))], ids=["list", "dict"])
+    def test_a_container_beyond_the_bound_is_named_at_the_start(
+        self, words: Any, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        durable({"words": words, "codes": set(range(9000))}, transient=("words",))()
         assert "is large" not in caplog.text
-        teams = durable({"words": [0] * (ITEMS_MAX + 1), "zones": [0]})()
+        teams = durable({"words": words, "zones": [0]})()
         assert caplog.text.count("is large") == caplog.text.count("Teams.words is large") == 1
         with pytest.raises(TypeMismatch, match="zones"):
             teams.run(lambda self: self.zones.__setitem__(0, 1))
