@@ -130,7 +130,8 @@ def read_frame(
     if unknown := min(created & lacking.keys(), default=None):
         raise MigrationFailed(
             f"{lacking[unknown]!r} has not saved {unknown}, whose value only the deployed __init__ knows: call each "
-            f"entity once, or set {unknown} in a migrate= function, or {_READ_RAW}"
+            f"entity once, or set {unknown} in a migrate= function. If __init__ sets it only for some entities, "
+            f"{_READ_RAW}"
         )
     if damaged:
         first_id = min(damaged)

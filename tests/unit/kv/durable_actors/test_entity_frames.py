@@ -401,6 +401,19 @@ def test_an_attribute_that_only_the_new_init_creates_raises(version: int, chat: 
     assert list(chat.to_frame("plan").plan) == ["free"] * 2
 
 
+def test_the_advice_covers_an_attribute_that_only_some_entities_get(chat: Entities) -> None:
+    def init(self: Any, user: str) -> None:
+        if user == "ann":
+            self.badge = "gold"
+
+    put(chat, "ann", "bob")
+    kv.entities(kv.durable(type("Profile", (Profile,), {"__init__": init})), "chat", replace=True)
+    put(chat, "ann", "bob")
+    with pytest.raises(kv.errors.DurableActorError, match="only for some entities, pass migrate=False"):
+        chat.to_frame("badge")
+    assert chat.to_frame("badge", migrate=False).badge.dropna().to_dict() == {"ann": "gold"}
+
+
 def test_a_migration_may_set_a_new_attribute_and_a_new_row_shows_it_without_the_class(chat: Entities) -> None:
     put(chat, "ann")
     kv.entities(kv.durable(type("Profile", (WithPlan,), {})), "chat", replace=True)
