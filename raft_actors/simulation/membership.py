@@ -16,7 +16,7 @@ from raft_actors.core.effects import Answer
 from raft_actors.core.events import Question
 from raft_actors.core.types import MemberId
 from raft_actors.errors import MembershipError, NoLeader
-from raft_actors.network.names import SIMULATED, not_simulated
+from raft_actors.network.names import SIMULATED, not_simulated, shell_command
 from raft_actors.peer.membership import Membership, well_formed
 from raft_actors.peer.status import status_of_engine
 from raft_actors.simulation.durations import draw_us
@@ -85,7 +85,8 @@ class SimulatedLeader(GroupLeader):
         try:
             yield
         except MembershipError as failure:
-            failure.message = re.sub(r"`raft-kv .*?`", "`membership.list()`", failure.message)
+            any_command = re.escape(shell_command(SIMULATED, "COMMAND")).replace("COMMAND", ".*?")
+            failure.message = re.sub(any_command, "`membership.list()`", failure.message)
             failure.args = (failure.message,)
             raise
 
