@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 import pandas as pd
@@ -82,11 +82,11 @@ def clock_bound(source: object, *frames: str) -> int:
     return sum(bounds.get(name, 0) for name in frames)
 
 
-def columns_of(frame: pd.DataFrame, by: str | Sequence[str], name: str) -> list[str]:
+def columns_of(frame: pd.DataFrame, by: str | Sequence[str], name: str, advice: str = "") -> list[str]:
     """One column or several, as a list. Raises `ConfigError` for one that the frame does not have."""
     columns = [by] if isinstance(by, str) else list(by)
     if missing := [column for column in columns if column not in frame.columns]:
-        raise ConfigError(f"{name} has no columns {missing}; it has {list(frame.columns)}: pass one of these")
+        raise ConfigError(f"{name} has no columns {missing}; it has {list(frame.columns)}: pass one of these{advice}")
     return columns
 
 
@@ -109,28 +109,33 @@ def require_named_runs(source: object, frame: pd.DataFrame, by: Sequence[str] = 
 
 
 def mixes_runs(frame: pd.DataFrame, by: Sequence[str] = ()) -> bool:
-    """Whether a group has rows of several runs. Without the column `run`, as after `pd.concat`, that shows in different
-    starts of the runs, or in a repeated row."""
-    marks = frame[list(by)].set_axis(range(len(by)), axis="columns").assign(group=0).reset_index(drop=True)
-
-    def varies(values: Any) -> bool:
-        return len(marks.assign(run=values).drop_duplicates()) > len(marks.drop_duplicates())
-
+    """Whether a group has rows of several runs. Without the column `run`, as after `pd.concat`, that shows in rows that
+    one run cannot have. A user may have rounded `time`, or sampled the operations with replacement."""
+    rows = frame[list(by)].set_axis(range(len(by)), axis="columns").assign(group=0).reset_index(drop=True)
+    group = list(rows)
     if "run" in frame:
-        return varies(frame["run"].array)
+        return bool(rows.assign(run=frame["run"].array).drop_duplicates().duplicated(group).any())
     name = next((name for name in IDENTITIES if name in frame), None)
     clock = next((name for name in ("t_invoke", "t_event", "t_sample") if name in frame), None)
-    if name is None or clock is None or "time" not in frame:
+    if name is None or clock is None or "time" not in frame or frame["time"].dtype.kind not in "MO":
         return False
-    starts_ns = frame["time"].astype("int64").to_numpy() - frame[clock].to_numpy("int64")
+    times = pd.to_datetime(frame["time"].array, "coerce", utc=True, format="ISO8601").as_unit("ns")
+    rows = rows.assign(at=frame[clock].array, time=times.asi8)[~times.isna()].dropna(subset="at")
+    starts_ns = rows["time"] - rows["at"].astype("int64")
+    starts = starts_ns.groupby([rows[column] for column in group], dropna=False)
+    if (starts.max() - starts.min() > np.gcd.reduce(rows.pop("time").to_numpy())).any():  # more than by rounding
+        return True
     ids = frame.filter(IDENTITIES[name]).reset_index(drop=True)
-    if name.endswith("_id"):
-        ids = ids.astype("string").loc[lambda ids: ids[name].str.fullmatch(RECORDED_ID, na=False)]
-        # All simulations start at the same whole second. An id's end repeats in another run, but also in a process's
-        # second client. pandas keeps `attrs` only if all rows are of one seed.
-        if not (starts_ns % 10**9).any() and not frame.attrs:
-            ids[name] = ids[name].str.replace("^[^-]*", "", regex=True)
-    return varies(starts_ns) or bool(marks.join(ids, how="inner").duplicated().any())
+    if not name.endswith("_id"):
+        return bool(rows.join(ids).duplicated().any())
+    ids = ids.astype("string").loc[lambda ids: ids[name].str.fullmatch(RECORDED_ID, na=False)]
+    # All simulations start at the same whole second. An id's end repeats in another run, but also in a process's second
+    # client. pandas keeps `attrs` only if all rows are of one seed.
+    if not frame.attrs and not (starts_ns % 10**9).any():
+        ids[name] = ids[name].str.replace("^[^-]*", "", regex=True)
+    rows = rows.join(ids, how="inner")
+    is_doubled = len(rows) and rows.duplicated(keep=False).all()  # as by two simulations of one seed and program
+    return bool(is_doubled or rows.drop_duplicates().duplicated([*group, name]).any())
 
 
 def _description(source: object) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from io import StringIO
 from typing import Any
 
 import pandas as pd
@@ -12,7 +13,7 @@ from matplotlib.figure import Figure
 
 from raft_actors import ConfigError, analysis, simulate
 from raft_actors.analysis import wording
-from raft_actors.analysis.answers import was_anything_slow
+from raft_actors.analysis.answers import SEVERAL_OUTAGES, was_anything_slow
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.parts import slowest_operations
 from raft_actors.recording.schema import MACHINE, STALL
@@ -47,6 +48,10 @@ class TestTags:
         assert analysis.summary(runs[1], ["size", "op"]).query("op == 'enter'")["count"].tolist() == [4, 4, 4]
         assert analysis.summary(analysis.concat(runs), "size")["count"].tolist() == [24, 24, 24]
         assert len(analysis.plot_breakdown(runs[1], "tenant", ax=Figure().subplots()).get_yticks()) == 2
+
+    def test_bare_operations_say_where_the_tags_are(self, runs: dict[int, Run]) -> None:
+        with pytest.raises(ConfigError, match="For a span's tag, pass the whole run or use `concat`"):
+            analysis.summary(runs[1].ops, "size")
 
     def test_a_tag_is_swept_like_a_step(self, runs: dict[int, Run]) -> None:
         for source in (runs[1], runs[1].spans, analysis.concat(runs, "spans", names=["seed"])):
@@ -91,12 +96,40 @@ class TestJoinedRuns:
         merged = pd.merge_asof(runs[1].ops, runs[1].samples, on="time", left_by="leader", right_by="member")
         assert analysis.summary(merged)["count"].sum() == 36
 
+    @pytest.mark.parametrize(
+        "change",
+        [
+            lambda ops: ops.sample(frac=1, replace=True, random_state=0),
+            lambda ops: ops.assign(time=ops["time"].dt.floor("100ms")),
+            lambda ops: ops.assign(time=ops["time"].dt.as_unit("us")),
+            lambda ops: ops.assign(time=ops["t_invoke"] / 1e9),
+            lambda ops: pd.read_csv(StringIO(ops.to_csv())),
+        ],
+        ids=["resampled", "rounded", "microseconds", "seconds", "csv"],
+    )
+    def test_a_changed_frame_is_still_one_run(self, runs: dict[int, Run], change: Callable[..., Any]) -> None:
+        assert analysis.summary(change(runs[1].ops))["count"].sum() == 36
+        assert analysis.summary(change(runs[1].ops).merge(pd.DataFrame({"status": ["ok"]})))["count"].sum() == 36
+
 
 def test_people_read_the_names_that_they_called(runs: dict[int, Run]) -> None:
     called = {"put", wording.CALLED["enter"], wording.CALLED["end_lease"]}
     assert {*legend_of(analysis.plot_tail(runs[1], ax=Figure().subplots()))} == called
     assert {*slowest_operations(runs[1])["op"]} <= called
     assert wording.as_called(runs[1].spans.assign(op="withdraw"))["op"].eq("withdraw").all()
+
+
+def test_one_kill_causes_an_outage_for_each_process_that_calls_afterwards() -> None:
+    with simulate(seed=1) as sim:
+        stores = [sim.connect() for _ in range(3)]
+        for store in stores * 5:
+            store.put("k", 1)
+        sim.faults.kill("leader")
+        for store in stores:
+            for _ in range(12):
+                store.put("k", 2)
+    text = was_anything_slow(sim.run)[0].text
+    assert ("3 outages" in text, text.endswith(SEVERAL_OUTAGES)) == (True, True)
 
 
 def test_a_step_in_which_other_programs_took_the_cpu_is_disturbed(runs: dict[int, Run]) -> None:
