@@ -43,6 +43,8 @@ def busy_times_ms(samples: Iterable[CpuSample]) -> Iterator[int]:
     for old, new in pairwise(samples):
         others_s = new.machine_s - old.machine_s - sum(s - old.own_s.get(pid, 0) for pid, s in new.own_s.items())
         is_busy = others_s > SHARE_MAX * (psutil.cpu_count() or 1) * max(new.at_s - old.at_s, SAMPLE_S / 2)
+        if old.own_s.keys() - new.own_s.keys():  # the CPU time of a killed member would count as another program's
+            is_busy = bool(busy_s)
         busy_s += new.at_s - old.at_s if is_busy or busy_s else 0
         if busy_s and not is_busy:
             yield round(1000 * busy_s)

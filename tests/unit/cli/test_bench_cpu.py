@@ -27,6 +27,11 @@ def test_each_busy_time_is_noted_once(
     assert list(bench_cpu.busy_times_ms(samples)) == busy_ms
 
 
+def test_a_killed_member_is_no_other_program() -> None:
+    samples = [bench_cpu.Sample(0, 0, {1: 0, 2: 0}), bench_cpu.Sample(2, 2 * psutil.cpu_count(), {1: 0})]
+    assert list(bench_cpu.busy_times_ms(samples)) == []
+
+
 @pytest.mark.parametrize("owns_ray", [True, False])
 def test_this_process_is_no_other_program(owns_ray: bool) -> None:
     sample = bench_cpu.sample(owns_ray=owns_ray)
