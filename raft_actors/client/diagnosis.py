@@ -32,13 +32,17 @@ class Diagnosis:
         """The server whose latest answer was `InDoubt`, unless another leader has served this client since."""
         self._machine_stopped: str | None = None
         """Why a member's state machine has stopped, if a server has said so since the last successful call."""
+        self._is_unreadable = False
+        """Whether the latest answer could not be decoded."""
         self.hung_call: str | None = None
         """Which method of a user's class hangs, for the errors of passed deadlines. The batcher's caller sets it."""
         self.ray_failure: str | None = None
         """Likewise: why Ray has just failed a call to a running server."""
 
-    def note(self, call: ServerCall, answer: Answer | QueryAnswer | None) -> None:
-        """Learn from the answer to a call. None: the call failed."""
+    def note(self, call: ServerCall, answer: Answer | QueryAnswer | None, data: bytes | None) -> None:
+        """Learn from the answer to a call, decoded from `data`. None: the call failed."""
+        if data is not None:
+            self._is_unreadable = answer is None
         if isinstance(answer, Done | QueryDone):
             self._machine_stopped = None
         elif isinstance(answer, MachineStopped):
@@ -94,12 +98,14 @@ class Diagnosis:
         return error_of if cause is None else lambda operation: outcomes.with_sentence(error_of(operation), cause)
 
     def _cause_of_silence(self) -> str | None:
-        """Returns a sentence on a stopped state machine, a method of a user's class that hangs, or a failure of Ray."""
+        """Returns a sentence on a stopped state machine, another version, a method that hangs, or a failure of Ray."""
         if self._machine_stopped is not None:
             return (
                 f"A member reports that {self._machine_stopped}. See that member's log, correct the class, shut the "
                 "store down with flush=False, and start it again"
             )
+        if self._is_unreadable:
+            return "The store's answers cannot be decoded: check that both sides run the same version of raft-actors"
         if self.hung_call is not None:
             return f"Also, {self.hung_call}; {HUNG_CALL_ADVICE}"
         return self.ray_failure

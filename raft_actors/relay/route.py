@@ -44,8 +44,8 @@ COUNTED_S_MAX: Final = 0.1
 """The most that one call adds to the busy time. A few calls that wait for a leader do not amount to load."""
 POLL_S: Final = 0.25
 FRESH_S: Final = 0.35
-"""The relay is used only if it has answered within this time. A client's retry comes later than this
-(`ClientLimits.attempt_ms`), so a call that the relay fails to answer is retried through Ray."""
+"""The relay is used only if it has answered within this time. A call times out later than this
+(`ClientLimits.attempt_ms`), so it is then retried through Ray."""
 PING_S_MAX: Final = 0.5
 """If a ping takes this long, the connection is closed, which ends the calls on it."""
 OPEN_S_MAX: Final = 3.0

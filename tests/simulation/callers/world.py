@@ -80,6 +80,7 @@ class World:
         self.loop = VirtualLoop()
         self.loop.set_exception_handler(lambda _, context: self.fail(context.get("exception") or Exception(context)))
         self.store = Store(self.loop, self.fail)
+        self.store.group.election_ms = (600, 20, 150)[seed % 3]  # a short one ends a blocking call's own wait early
         self.model = self.store.model
         self.counts: Counter[str] = self.model.shared.counts
         self.calls: list[Call] = []

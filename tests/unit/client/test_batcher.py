@@ -147,6 +147,14 @@ class TestBatches:
             rig.pump()
         assert [rig.result(number) for number in numbers] == [b"%d" % i for i in range(5)]
 
+    def test_a_store_of_another_version_is_named_as_the_cause(self) -> None:
+        rig = Rig(effect=lambda call: "hold")
+        number = rig.submit(timeout_ms=100)
+        rig.pump()
+        rig.batcher.answered(rig.held[0].number, b"\x08\x90", rig.now_ms)
+        rig.pass_time(100)
+        assert "run the same version" in str(rig.outcomes[number][0])
+
     @pytest.mark.parametrize(
         "data",
         [
