@@ -114,7 +114,7 @@ class ProcessPorts:
     """Set by the actor, which creates the server with these ports."""
 
     now_ms = staticmethod(monotonic_ms)
-    now_s = staticmethod(time.monotonic)
+    now_s = stopwatch_s = staticmethod(time.monotonic)
     random_bytes = staticmethod(os.urandom)
 
     def __init__(self, group: str, member_id: MemberId, peer_address: str) -> None:

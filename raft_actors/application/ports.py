@@ -65,7 +65,10 @@ class ServerPorts(Protocol):
         """Returns monotonic milliseconds, for deadlines."""
 
     def now_s(self) -> float:
-        """Returns monotonic seconds, for timers and measurements."""
+        """Returns monotonic seconds, for timers."""
+
+    def stopwatch_s(self) -> float:
+        """Returns monotonic seconds, for the times that a run records. No simulated fault skews them."""
 
     def lease_now_ms(self) -> int | None:
         """Returns the time on a clock that runs while the machine sleeps; None if there is no such clock."""

@@ -27,8 +27,9 @@ from raft_actors.recording.schema import SETUP_CLIENT, STEP_END, STEP_START, Row
 
 Measure: TypeAlias = Callable[[bytes], Row]
 """Turns a result into columns of the row. Raises the rejection that the result holds, if any."""
-_DUE_NS: Final[ContextVar[int | None]] = ContextVar("due time", default=None)
-"""The time of the enclosing `due_at` block, in monotonic nanoseconds. A new task inherits it; a new thread does not."""
+_DUE: Final[ContextVar[tuple[int, bool] | None]] = ContextVar("due time", default=None)
+"""The time of the enclosing `due_at` block in nanoseconds, and whether it is of `time.monotonic` and not of a runtime's
+clock. A new task inherits it; a new thread does not."""
 EARLY_S_MAX: Final = 0.1
 """Seconds by which a due time may be ahead, because an event loop's timer can fire early."""
 LATE_S_MAX: Final = 3600.0
@@ -67,14 +68,14 @@ def due_at(time_s: float | None) -> Iterator[None]:
             f"time.monotonic() is {now_s:.3f}: compute the due time from time.monotonic() on this machine, and sleep "
             "until then before you enter due_at. In a simulation, use sim.due_at"
         )
-    with unchecked_due_at(time_s):
+    with unchecked_due_at(time_s, is_monotonic=True):
         yield
 
 
 @contextmanager
-def unchecked_due_at(time_s: float | None) -> Iterator[None]:
+def unchecked_due_at(time_s: float | None, *, is_monotonic: bool = False) -> Iterator[None]:
     """Like `due_at`, for a time on the clock of any runtime."""
-    with _DUE_NS.set(None if time_s is None else round(time_s * 1e9)):
+    with _DUE.set(None if time_s is None else (round(time_s * 1e9), is_monotonic)):
         yield
 
 
@@ -133,10 +134,17 @@ class Records:
             return NO_SPAN
         return RecordedSpan(self.recorder, partial(self._begin_span, _name(name), None, None, tags))
 
+    def _due_ns(self) -> int | None:
+        """Returns the due time on the runtime's clock."""
+        if (due := _DUE.get()) is None:
+            return None
+        time_ns, is_monotonic = due
+        return self._runtime.from_monotonic_ns(time_ns) if is_monotonic else time_ns
+
     def _begin_span(self, op: str, key: object, wait: str | None, tags: Mapping[str, object] | None) -> Entered:
         process = self._runtime.process_id()
         parent_id, parent_due_ns = enclosing(owner := (id(self.recorder), process))
-        due_ns = _DUE_NS.get()  # it applies to the outermost spans of its block
+        due_ns = self._due_ns()  # it applies to the outermost spans of its block
         overdue_ns = None if due_ns is None or due_ns == parent_due_ns else max(0, self._runtime.now_ns() - due_ns)
         t_invoke = self.recorder.now_ns()
         row = {
@@ -193,7 +201,7 @@ class Records:
         process = self._runtime.process_id()
         # The recorder's clock is read second, so no time is too early. An early `t_invoke` would weaken the checker,
         # and an early `t_intended` could precede the operation's step.
-        now_ns, due_ns = self._runtime.now_ns(), _DUE_NS.get()
+        now_ns, due_ns = self._runtime.now_ns(), self._due_ns()
         encoding_ns = 0 if called_ns is None else now_ns - called_ns
         t_invoke = self.recorder.now_ns() - encoding_ns
         LAST_OP_ID.set(op_id := f"{self._prefix}-{process}-{next(self._numbers[process])}")

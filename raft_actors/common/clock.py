@@ -179,6 +179,10 @@ class ClientRuntime:
     def now_ns(self) -> int:
         return time.monotonic_ns()
 
+    def from_monotonic_ns(self, reading_ns: int) -> int:
+        """Returns what `now_ns` was at this reading of `time.monotonic`, which a simulated fault may skew."""
+        return reading_ns
+
     def lease_clock_s(self) -> float:
         return lease_clock_s()
 

@@ -354,7 +354,7 @@ class Faults(RuleBuilder[str | None], Closing):
 
         A member's clock decides its timeouts, its read lease and, while it leads, when TTLs expire. A client judges and
         renews its leases and locks by its clock. A task's also drives `time.monotonic`, `time.time`, `time.sleep` and
-        asyncio. A blocking call's `timeout_s`, `sim.now_s`, `sim.due_at` and the run's times stay true.
+        asyncio. A blocking call's `timeout_s`, `sim.now_s` and all times in the run stay true.
 
         Args:
             node: A member's number, "leader", "follower", or the label of a client or a task.

@@ -40,6 +40,7 @@ class SimulatedRuntime(ClientRuntime):
     def __init__(self, time: Caller, rng: Random, process_id: int, clock: MemberClock) -> None:
         """Leases are judged and renewed by `clock`. Timeouts and recorded times are true, even if that is skewed."""
         self._time = time
+        self._clock = clock
         self._own_time = OwnTime(time, clock)
         self.rng = rng
         self._process_id = process_id
@@ -58,6 +59,12 @@ class SimulatedRuntime(ClientRuntime):
 
     def now_ns(self) -> int:
         return self._now_us() * 1000
+
+    def from_monotonic_ns(self, reading_ns: int) -> int:
+        if not isinstance(self._time, TaskProcess):  # `time.monotonic` is the real one
+            return reading_ns
+        reading_us, rest_ns = divmod(reading_ns, 1000)
+        return 1000 * self._clock.true_us(reading_us) + rest_ns
 
     def lease_clock_s(self) -> float:
         """Any thread may read `lease.alive`."""

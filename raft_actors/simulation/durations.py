@@ -52,8 +52,8 @@ class Durations:
         step_ms: A server's work on one call from a client or from its peer.
         restart_ms: From the death of a process until Ray has started its successor.
         dead_call_ms: From a call to a dead process until Ray reports the failure.
-        link_mb_per_s: The bandwidth from any member or client to any other. As with `delay`, a message that is queued
-            is on its way: no later fault stops it.
+        link_mb_per_s: The bandwidth from any member or client to any other. Heartbeats queue too, so a write that takes
+            longer than the election timeout causes an election. As with `delay`, no later fault stops a queued message.
         disk_mb_per_s: How fast each member's disk writes. The log and the snapshots share that. Reading is free.
         snapshot_mb_per_s: How fast a server takes or restores a snapshot. While it takes one, it serves its callers.
 

@@ -110,12 +110,28 @@ class MemberClock:
         self._timeline = timeline
         self._offset_ps = 0
         self._ps_per_us = PS_PER_US
+        self._periods = [(0, self._offset_ps, self._ps_per_us)]
+        """When each skew began, with its offset and its rate."""
 
     def skew(self, rate: float, jump_s: float = 0) -> None:
         """Moves the clock forward by `jump_s`, and lets it run at `rate` from now on."""
         now_ps, self._ps_per_us = self.reading_ps() + round(jump_s * 1e12), round(rate * PS_PER_US)
         self._offset_ps = now_ps - self._timeline.now_us * self._ps_per_us
+        self._periods.append((self._timeline.now_us, self._offset_ps, self._ps_per_us))
         self._timeline.reschedule(self._ring, self._until_us)
+
+    def true_us(self, reading_us: int) -> int:
+        """Returns the time on the timeline at which this clock reached a reading; now, if it has yet to."""
+        until_us = self._timeline.now_us
+        for began_us, offset_ps, ps_per_us in reversed(self._periods):
+            if (at_us := (reading_us * PS_PER_US - offset_ps) // ps_per_us) >= began_us:
+                return min(at_us, until_us)
+            until_us = began_us
+        return until_us
+
+    def true_ms_since(self, reading_ms: int) -> int:
+        """Returns the milliseconds on the timeline since this clock reached a reading."""
+        return self._timeline.now_us // 1000 - self.true_us(1000 * reading_ms) // 1000
 
     def reading_ps(self, delay_us: int = 0) -> int:
         """Returns what the clock shows after `delay_us` on the timeline, unless it is skewed meanwhile."""

@@ -47,6 +47,12 @@ class TimedPeer(PeerProcess):
         """Returns the calls that have arrived while this process was paused."""
         return [arguments[0] for act, arguments in self.backlog if act == self.receive]
 
+    def note(self, kind: str, details: dict[str, object]) -> None:
+        """A run has true times, but the engine has measured by its member's clock."""
+        if isinstance(ms := details.get("ms"), int):
+            details = details | {"ms": self.member.clock.true_ms_since(self.member.clock.now_ms() - ms)}
+        super().note(kind, details)
+
     def tick_soon(self) -> None:
         if self._timers is not None:
             self._timers.tick_soon()

@@ -131,7 +131,7 @@ def test_the_time_of_a_users_machine_is_applying(monkeypatch: pytest.MonkeyPatch
             return super().apply(*arguments)
 
     with simulate(1, state_machine=Slow) as sim:
-        monkeypatch.setattr(sim._world.members[0].application, "now_s", lambda: sim.now_s + spent_s[0])
+        monkeypatch.setattr(sim._world.members[0].application, "stopwatch_s", lambda: sim.now_s + spent_s[0])
         sim.connect().submit(b"command")
     (row,) = explained(sim.run).to_dict("records")
     assert (row["applying_ms"], row["unexplained_ms"]) == (0.2, 0)

@@ -13,7 +13,7 @@ import pytest
 
 import raft_actors
 from raft_actors import ConfigError, FaultFailed, UnsupportedEnvironment, analysis, kv, simulate
-from raft_actors.analysis.stats.disturbances import disturbances, stalls
+from raft_actors.analysis.stats.disturbances import stalls
 from raft_actors.faults.control import Faults
 from raft_actors.simulation.simulation import Simulation
 from raft_actors.simulation.timeline import EventTimeline, MemberClock
@@ -108,12 +108,43 @@ class TestWhatAClockDecides:
             sim.faults.heal()
             sim.faults.kill(sim.faults.pick("leader", timeout_s=3))
 
-    def test_a_stall_that_a_jump_feigns_is_no_disturbance(self) -> None:
+
+class TestARunHasTrueTimes:
+    @pytest.mark.parametrize("rate", [0.25, 2])
+    def test_of_a_servers_wait_and_of_a_snapshot(self, rate: float) -> None:
+        durations = raft_actors.Durations(disk_ms=(20, 20), snapshot_mb_per_s=0.1)
+        with simulate(1, durations=durations, config=raft_actors.RaftConfig(snapshot_log_bytes=20_000)) as sim:
+            store = sim.connect()
+            sim.faults.skew_clock(0, rate)
+            store.put("a", bytes(50_000))
+            sim.sleep(3)
+        assert sim.run.ops["server_wait_us"][0] / 1000 == pytest.approx(sim.run.ops["latency_ms"][0], abs=3)
+        assert 500 < json.loads(sim.run.events.query("kind == 'snapshot'")["details"].iloc[0])["ms"] < 700
+
+    def test_a_jump_is_no_stall_and_a_pause_has_its_true_length(self) -> None:
         with simulate() as sim:
-            sim.faults.skew_clock("follower", 1, jump_s=5)
+            sim.faults.skew_clock(1, 10, jump_s=5)
+            sim.sleep(0.5)
+            sim.faults.pause(1, only="server", for_s=0.5)
             sim.sleep(1)
-        assert len(stalls(sim.run))
-        assert disturbances(sim.run).empty
+        assert list(stalls(sim.run)["stall_ms"]) == [pytest.approx(450, abs=50)]
+
+    @pytest.mark.parametrize(("rate", "jump_s"), [(0.5, 0), (2, 0), (1, 1)])
+    def test_of_a_tasks_due_times(self, rate: float, jump_s: float) -> None:
+        def work() -> None:
+            store = kv.connect()
+            for due_at, now_s in [(sim.due_at, lambda: sim.now_s), (kv.due_at, time.monotonic)] * 2:
+                with due_at(now_s()):
+                    sim.faults.skew_clock("ann", rate, jump_s)
+                    time.sleep(0.1 * rate)
+                    with store.span("job"):
+                        store.put("a", 1)
+
+        with simulate() as sim:
+            sim.sleep(2)
+            sim.gather(sim.task(work, label="ann"))
+        for rows in sim.run.ops, sim.run.spans.query("marked"):
+            assert list(rows["t_invoke"] - rows["t_intended"]) == [pytest.approx(1e8, abs=1e5)] * 4
 
 
 class TestWhenASkewEnds:
