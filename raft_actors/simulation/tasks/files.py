@@ -70,7 +70,8 @@ def _content(path: str, size: int, changed_ns: int) -> object:
 
 def members_of(outside: Collection[object]) -> list[Any]:
     """Returns the attributes of the objects of `sim.outside`, with the functions behind properties and the like."""
-    members = [each for thing in outside for _, each in inspect.getmembers_static(thing)]
+    things = [each for each in outside if type(each) not in (list, dict, set)]  # listing members is slow
+    members = [each for thing in things for _, each in inspect.getmembers_static(thing)]
     wrappers = [each for each in members if type(each) in (staticmethod, classmethod, property)]
     return members + [getattr(each, name, None) for each in wrappers for name in FUNCTION_ATTRIBUTES]
 

@@ -197,9 +197,15 @@ def swap(own: dict[tuple[Any, str], Any]) -> None:
         setattr(owner, name, value)
 
 
+@functools.lru_cache(maxsize=4096)
+def _imports_in(code: CodeType) -> list[Any]:
+    """Disassembling is slow, and a search reads each function many times."""
+    return list(cpython.imports_in(code))
+
+
 def _names_in(code: CodeType, scope: dict[str, Any]) -> list[str]:
     """A search also imports the user's modules that the code imports, as a task might change one in the same turn."""
-    for name, level, parts in cpython.imports_in(code) if this_thread.note_misuse else ():
+    for name, level, parts in _imports_in(code) if this_thread.note_misuse else ():
         with suppress(Exception):  # the task gets this error if it reaches the import
             if level or is_users(SimpleNamespace(__name__=name, __file__=find_spec(name.partition(".")[0]))):
                 __import__(name, scope, None, parts, level)
