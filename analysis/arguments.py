@@ -128,6 +128,8 @@ def mixes_runs(frame: pd.DataFrame, by: Sequence[str] = ()) -> bool:
     ids = frame.filter(IDENTITIES[name]).reset_index(drop=True)
     if not name.endswith("_id"):
         return bool(rows.join(ids).duplicated().any())
+    if frame.attrs and ids[name].is_unique:  # the usual case, for which the rest would take longer than a summary
+        return False
     ids = ids.astype("string").loc[lambda ids: ids[name].str.fullmatch(RECORDED_ID, na=False)]
     # All simulations start at the same whole second. An id's end repeats in another run, but also in a process's second
     # client. pandas keeps `attrs` only if all rows are of one seed.
