@@ -10,7 +10,6 @@ The run's plots and reports name the seed. It differs from a run on Ray in these
 - `cpu_percent`, `rss_bytes` and `longest_stall_ms` are null, and `calls` and `commits` are empty. Only servers report
   stalls, and applying takes no time.
 - The RPCs `hello` and `report_hashes` get no answer, so their latency ends when they arrive.
-- A server with a skewed clock measures `server_wait_us` and its stalls by that clock, which misleads `explain`.
 - A killed member loses no rows. A fault that is in force at the end has no `t_end`.
 """
 
