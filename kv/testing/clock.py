@@ -6,8 +6,8 @@ stay in real seconds, so that a call that cannot succeed still ends.
 The clock advances in steps. A step ends when the next event is due in a store, and never later than the next renewal.
 So events happen in the order of their times, and the lease of a live holder never expires.
 
-For example, a test holds a lock that is renewed every 5 s, has a key that expires after 7 s, and calls `advance(12)`.
-The clock stops at 5, 7 and 12 s, and renews the lock at each stop.
+For example, a test holds a lock that is renewed every 4 s, has a key that expires after 7 s, and calls `advance(12)`.
+The clock stops at 4, 7, 11 and 12 s, and renews the lock at each stop.
 """
 
 from __future__ import annotations
