@@ -17,11 +17,12 @@ import tempfile
 import time
 import traceback
 import zlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from types import CodeType, FrameType
 from typing import Any, Final
 
+from raft_actors.kv import cpython
 from raft_actors.simulation.tasks.variables import FUNCTION_ATTRIBUTES, LOCKS
 from raft_actors.simulation.threads import this_thread
 
@@ -128,14 +129,30 @@ def _may_wait(task: Any) -> bool:
     if task.ray.batch_writes or not task.is_alive or task.has_locked_file:
         return False
     members = members_of(task.ray.outside.values())
-    locks = [each for each in (*task.ray.variables.locks, *task.ray.outside.values(), *members) if type(each) in LOCKS]
-    return not any(lock.locked() for lock in locks) and not is_in_method(inspect.currentframe(), members)
+    things = (*task.ray.variables.locks, *task.ray.outside.values(), *members, *_in_reach())
+    is_locked = any(each.locked() for each in things if type(each) in LOCKS)
+    return not is_locked and not is_in_method(inspect.currentframe(), members)
+
+
+def _in_reach() -> list[Any]:
+    """Returns the variables of the running functions, and their attributes. A library keeps its own lock there."""
+    scopes = {id(scope): scope for frame in _programs_frames() for scope in (frame.f_locals, frame.f_globals)}
+    variables = [each for scope in scopes.values() for each in list(scope.values())]
+    owners = [each for each in variables if type(each) not in (list, tuple, dict, set)]  # those may be large
+    return variables + cpython.attribute_values(*owners, *map(type, owners))
+
+
+def _programs_frames() -> Iterator[FrameType]:
+    """The frames of this thread, from the one that has caused the event to the nearest of ours or Ray's."""
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_globals is not globals())
+    return itertools.takewhile(lambda frame: not _module_of(frame).startswith(("raft_actors.", "ray.")), frames)
+
+
+def _module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
 
 
 def _is_the_programs_own() -> bool:
     """False for the files of an import or of logging, and for ours and Ray's."""
-    frames = traceback.walk_stack(inspect.currentframe())
-    modules = [str(frame.f_globals.get("__name__")) for frame, _ in frames if frame.f_globals is not globals()]
-    inner = itertools.takewhile(lambda module: not module.startswith(("raft_actors.", "ray.")), modules)
-    packages = {module.partition(".")[0] for module in inner}
+    packages = {_module_of(frame).partition(".")[0] for frame in _programs_frames()}
     return bool(packages - sys.stdlib_module_names) and packages.isdisjoint(("importlib", "logging"))

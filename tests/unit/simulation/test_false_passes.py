@@ -353,6 +353,11 @@ def under_a_file_lock(path: str, book: Book) -> None:
         without_waits(path, book)
 
 
+def under_a_librarys_lock(path: str, _: Book) -> None:
+    with threading._shared_by_a_library:  # explore follows no variable of such a module
+        append(path, "payment, receipt")
+
+
 def in_a_scratch_folder(path: str, _: Book) -> None:
     with tempfile.TemporaryDirectory(dir=Path(path).parent) as folder:
         with open(f"{folder}/ledger", "wb") as file:
@@ -392,6 +397,14 @@ class TestFiles:
     def test_a_correct_program_passes_unchanged(self, work: Any, tmp_path: Path) -> None:
         result = explore(paying(tmp_path, work), members=1, runs=12)
         assert result["crash_points_tried"] == result["crash_points"] > 0
+
+    def test_no_task_is_killed_while_it_holds_a_librarys_lock(self, tmp_path: Path) -> None:
+        """The restarted task would wait for that lock forever."""
+        with (
+            mock.patch.object(threading, "_shared_by_a_library", threading.Lock(), create=True),
+            pytest.raises(ConfigError, match="or hold a lock"),
+        ):
+            explore(paying(tmp_path, under_a_librarys_lock), members=1, runs=12)
 
     def test_files_that_are_left_from_the_first_run_are_no_pass(self, tmp_path: Path) -> None:
         with (
