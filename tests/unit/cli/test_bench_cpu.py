@@ -28,7 +28,7 @@ def test_each_busy_time_is_noted_once(
 
 
 def test_a_killed_member_is_no_other_program() -> None:
-    samples = [bench_cpu.Sample(0, 0, {1: 0, 2: 0}), bench_cpu.Sample(2, 2 * psutil.cpu_count(), {1: 0})]
+    samples = [bench_cpu.CpuSample(0, 0, {1: 0, 2: 0}), bench_cpu.CpuSample(2, 2 * psutil.cpu_count(), {1: 0})]
     assert list(bench_cpu.busy_times_ms(samples)) == []
 
 
