@@ -105,8 +105,9 @@ def _note(event: str, arguments: tuple[Any, ...], *, is_new: bool) -> None:
     paths, task, profiler = list(map(os.path.abspath, names)), this_thread.task, sys.getprofile()
 
     def tell(*, is_filling: bool) -> None:
-        for path in paths if (listener := _listeners.get(this_thread.note_misuse)) else ():
-            listener(path, is_filling)
+        if listener := _listeners.get(this_thread.note_misuse):
+            for path in paths:
+                listener(path, is_filling)
 
     def after(_: FrameType, step: str, value: Any) -> None:
         if isinstance(value, io.IOBase) or (step.startswith("c_") and value.__name__ in ("open", "__enter__")):

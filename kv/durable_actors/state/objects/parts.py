@@ -21,7 +21,7 @@ from contextvars import ContextVar
 from itertools import islice
 from operator import itemgetter
 from types import CellType, FunctionType
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.lists import List
@@ -78,9 +78,9 @@ def changeable_parts(value: Any, actor: object) -> list[Any]:
     replaces a `__dict__` that a `cached_property` may fill, because only its owner can tell that from a change."""
     memo = cpython.memo_of(_search(values := [value], [actor], ()))
     parts = [part for _, part in sorted(memo.values(), key=itemgetter(0)) if part is not values and part is not actor]
-    changeable: list[object] = [part for part in parts if type(part) not in SCALARS and can_change(part)]
-    caches = {id(getattr(part, "__dict__", None)) for part in changeable if cached_names(type(part))}
-    return [None if id(part) in caches else part for part in changeable]
+    parts = [part for part in parts if type(part) not in SCALARS and can_change(part)]
+    caches = {id(getattr(part, "__dict__", None)) for part in parts if cached_names(cast("type", type(part)))}
+    return [None if id(part) in caches else part for part in parts]
 
 
 def _copied_by_getstate(value: Any) -> list[Any]:
