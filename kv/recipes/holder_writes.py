@@ -82,10 +82,10 @@ class HolderWrites(Work):
         A callback reads its future, so this first waits for those of the failed writes, for at most `LEAVING_S`. A
         callback cannot wait for those that are queued behind it, and leaves their writes to them.
         """
-        if not (failed := self.failures()):
+        own = getattr(this_thread.future, "write", None) if this_thread.is_in_callback else None
+        if not (failed := self.failures(own)):
             return None
         if this_thread.is_in_callback:
-            own = getattr(this_thread.future, "write", None)
             failed = [write for write in failed if write is own or not write.has_callback]
         deadline = waiter.calls.deadline(min(LEAVING_S, waiter.calls.resolve_s(timeout_s)))
         while any(write.has_callback for write in failed) and not (deadline.has_passed or this_thread.is_in_callback):

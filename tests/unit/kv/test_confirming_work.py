@@ -247,8 +247,12 @@ class TestAnAck:
                 fail(other)
             assert returned_jobs(store) == 0
 
-    @pytest.mark.parametrize("has_ended", [False, True])
-    def test_one_in_a_callback_answers_for_its_own_write(self, has_ended: bool) -> None:
+    @pytest.mark.parametrize(("has_ended", "kept_max"), [(False, 1024), (True, 1024), (False, 0)])
+    def test_one_in_a_callback_answers_for_its_own_write(
+        self, has_ended: bool, kept_max: int, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """A `kept_max` of 0 stands for a thread whose earlier failures have filled its record."""
+        monkeypatch.setattr(submitted, "FAILED_MAX", kept_max)
         acked, attached = dict[int, bool](), threading.Event()
 
         def finish(job: Any, _: object) -> None:
