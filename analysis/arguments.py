@@ -29,7 +29,8 @@ IDENTITIES: Final = {
     "t_event": ["t_event", "member", "kind", "details"],
     "t_sample": ["t_sample", "member"],
 }
-"""By a column that marks a frame: the columns in which no two rows of one run are equal."""
+"""The primary key of each kind of frame, which is unique within one run. Each kind is named by a column that only it
+has."""
 
 
 def time_span(name: str, span: object, least_ns: int = 0) -> object:
@@ -131,13 +132,15 @@ def mixes_runs(frame: pd.DataFrame, by: Sequence[str] = ()) -> bool:
     if frame.attrs and ids[name].is_unique:  # the usual case, for which the rest would take longer than a summary
         return False
     ids = ids.astype("string").loc[lambda ids: ids[name].str.fullmatch(RECORDED_ID, na=False)]
-    # All simulations start at the same whole second. An id's end repeats in another run, but also in a process's second
-    # client. pandas keeps `attrs` only if all rows are of one seed.
+    # All simulations start at the same whole second, so only their ids tell them apart. Without its random prefix, an
+    # id repeats in another run, but also in a process's second client. So the prefix is dropped only if the frame has
+    # lost its `attrs`, which `pd.concat` discards when it joins runs with different seeds.
     if not frame.attrs and not (starts_ns % 10**9).any():
         ids[name] = ids[name].str.replace("^[^-]*", "", regex=True)
     rows = rows.join(ids, how="inner")
-    is_doubled = len(rows) and rows.duplicated(keep=False).all()  # as by two simulations of one seed and program
-    return bool(is_doubled or rows.drop_duplicates().duplicated([*group, name]).any())
+    # Two simulations with the same seed and program give identical rows, so joining them duplicates every row.
+    are_all_duplicated = len(rows) and rows.duplicated(keep=False).all()
+    return bool(are_all_duplicated or rows.drop_duplicates().duplicated([*group, name]).any())
 
 
 def _description(source: object) -> str:

@@ -243,7 +243,8 @@ def _causes(run: Run) -> tuple[str, str]:
 
 
 def _by_op(rows: pd.DataFrame) -> pd.DataFrame:
-    return summary(as_called(rows).assign(run=0))  # they are of one run, even if a damaged file repeats some
+    # The column `run` keeps `summary` from mistaking a damaged file's duplicate rows for a second run.
+    return summary(as_called(rows).assign(run=0))
 
 
 def _by_fault(run: Run, title: str) -> str:

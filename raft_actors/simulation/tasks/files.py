@@ -104,7 +104,7 @@ def _note(event: str, arguments: tuple[Any, ...], *, is_new: bool) -> None:
         names = [name.removeprefix("file:").partition("?")[0] + end for name in names for end in ("", "-wal")]
     paths, task, profiler = list(map(os.path.abspath, names)), this_thread.task, sys.getprofile()
 
-    def tell(*, is_filling: bool) -> None:
+    def notify_listener(*, is_filling: bool) -> None:
         if listener := _listeners.get(this_thread.note_misuse):
             for path in paths:
                 listener(path, is_filling)
@@ -115,14 +115,14 @@ def _note(event: str, arguments: tuple[Any, ...], *, is_new: bool) -> None:
         sys.setprofile(profiler)
         if _may_wait(task):
             task.wait_until(None, STEP_S)
-            tell(is_filling=is_new)
+            notify_listener(is_filling=is_new)
 
     if task is not None and event == "fcntl.flock":
         task.has_locked_file = True
     if paths and task is not None and _may_wait(task):
         task.wait_until(None, STEP_S)
         sys.setprofile(after)  # no event follows the operation, but the next call or return does
-    tell(is_filling=False)
+    notify_listener(is_filling=False)
 
 
 def _may_wait(task: Any) -> bool:
