@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, NoReturn
 
@@ -15,8 +14,8 @@ from raft_actors.cluster.deadline import Deadline
 from raft_actors.core.effects import Answer
 from raft_actors.core.events import Question
 from raft_actors.core.types import MemberId
-from raft_actors.errors import MembershipError, NoLeader
-from raft_actors.network.names import SIMULATED, not_simulated, shell_command
+from raft_actors.errors import NoLeader
+from raft_actors.network.names import SIMULATED, not_simulated
 from raft_actors.peer.membership import Membership, well_formed
 from raft_actors.peer.status import status_of_engine
 from raft_actors.simulation.durations import draw_us
@@ -77,18 +76,13 @@ class SimulatedLeader(GroupLeader):
         )
         return answer
 
-    @contextmanager
-    def calling(self, limit_s: float) -> Iterator[None]:
-        """Replaces the shell commands in an error's advice, since none reaches a simulation."""
+    def listing(self, command: str = "member list") -> str:
+        return "`membership.list()`"  # no shell command reaches a simulation
+
+    def calling(self, limit_s: float) -> AbstractContextManager[None]:
         self._time.require_usable()
         self._caller.use_store()
-        try:
-            yield
-        except MembershipError as failure:
-            any_command = re.escape(shell_command(SIMULATED, "COMMAND")).replace("COMMAND", ".*?")
-            failure.message = re.sub(any_command, "`membership.list()`", failure.message)
-            failure.args = (failure.message,)
-            raise
+        return nullcontext()
 
     def progress(self, on_progress: Progress | None, last: str) -> AbstractContextManager[Progress]:
         return nullcontext(on_progress or (lambda _: None))

@@ -29,7 +29,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import MembershipError, NoLeader, StartTimeout, UnknownStore
 from raft_actors.network.actors import answer_of, ask, begin, find_actor, head_timeout, unknown_store
 from raft_actors.network.head import note_change
-from raft_actors.network.names import keeper_name, peer_name, shell_command, with_group
+from raft_actors.network.names import keeper_name, peer_name, shell_command
 from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerRow
 from raft_actors.protocol.application_messages import NotLeader
@@ -60,9 +60,7 @@ _REJECTIONS: Final[Mapping[ChangeRejection, str]] = {
         "cannot add the member, because its id is already in use: leave the id out to get a free one, or replace the "
         "existing member"
     ),
-    ChangeRejection.NOT_MEMBER: (
-        f"the member is no longer in the store: see {shell_command(None, 'member list')} for the valid ids"
-    ),
+    ChangeRejection.NOT_MEMBER: "the member is no longer in the store: see {listing} for the valid ids",
     ChangeRejection.ALREADY_VOTER: "the member votes already, so it does not need to be promoted",
     ChangeRejection.LAGS: (
         "cannot promote the member, because it lags too far behind the leader or has not answered recently: wait, and "
@@ -74,7 +72,7 @@ _REJECTIONS: Final[Mapping[ChangeRejection, str]] = {
     ),
     ChangeRejection.WOULD_STALL: (
         "cannot remove or replace the member, because too few of the remaining voters answer to form a majority: "
-        f"find the unreachable members with {shell_command(None, 'status')}, and bring them back first"
+        "find the unreachable members with {status}, and bring them back first"
     ),
 }
 
@@ -85,6 +83,10 @@ class GroupLeader:
 
     group: str
     clock: WaitingClock | None = None
+
+    def listing(self, command: str = "member list") -> str:
+        """Says how the user can look at the members, for the advice in an error: with this command of `raft-kv`."""
+        return shell_command(self.group, command)
 
     def view(self, deadline: Deadline) -> Membership:
         """Returns the configuration from a leader that a majority confirms. Raises `NoLeader`, `UnknownStore`."""
@@ -104,8 +106,7 @@ class GroupLeader:
         member = self.view(deadline).member(member_id)
         if member is None:
             raise MembershipError(
-                f"store {self.group!r} has no member {member_id}: see {shell_command(self.group, 'member list')} "
-                "for the valid ids"
+                f"store {self.group!r} has no member {member_id}: see {self.listing()} for the valid ids"
             )
         return member
 
@@ -160,8 +161,9 @@ class GroupLeader:
                     continue
                 if isinstance(answer, ChangeRejected):
                     if answer.reason not in PASSING:
+                        advice = {"listing": self.listing(), "status": self.listing("status")}
                         with outcome_unknown_if(may_be_logged):
-                            raise MembershipError(with_group(_REJECTIONS[answer.reason], self.group))
+                            raise MembershipError(_REJECTIONS[answer.reason].format_map(advice))
                     why, may_be_done = answer.reason.value, was_unanswered
                 else:
                     why, may_be_done, was_unanswered = "the leader did not answer", True, True
@@ -169,7 +171,7 @@ class GroupLeader:
                 outcome = "the change may still take effect" if may_be_logged else "nothing was changed"
                 raise MembershipError(
                     f"the members of store {self.group!r} could not be changed in time ({why}), and {outcome}: check "
-                    f"{shell_command(self.group, 'member list')}, and try again",
+                    f"{self.listing()}, and try again",
                     outcome="unknown" if may_be_logged else "not_done",
                     retryable=True,
                 )

@@ -19,7 +19,7 @@ from raft_actors.cluster.deadline import Deadline
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import MembershipError, TransferFailed
 from raft_actors.network.actors import find_actor
-from raft_actors.network.names import keeper_name, shell_command
+from raft_actors.network.names import keeper_name
 from raft_actors.peer.membership import Membership, MemberView
 
 _FIX_SERVER: Final = "waiting is of no use until you have fixed the cause of that error"
@@ -47,8 +47,7 @@ def wait_for_voter(
         if deadline.has_passed:
             raise MembershipError(
                 f"member {member_id} of store {leader.group!r} is not a voter yet, and the timeout has passed "
-                f"({sentence}): the store continues to add it; follow the progress with "
-                f"{shell_command(leader.group, 'member list')}",
+                f"({sentence}): the store continues to add it; follow the progress with {leader.listing()}",
                 outcome="unknown",
                 retryable=True,
             )
@@ -107,11 +106,7 @@ def wait_for_spread(leader: GroupLeader, spread: int, deadline: Deadline, report
         report(sentence)
         deadline.clock.sleep(FILL_POLL_S)
         if (is_failing := KEEPS_FAILING in sentence) or deadline.has_passed:
-            advice = (
-                _FIX_SERVER
-                if is_failing
-                else f"the store continues to move them; see {shell_command(leader.group, 'member list')}"
-            )
+            advice = _FIX_SERVER if is_failing else f"the store continues to move them; see {leader.listing()}"
             raise MembershipError(
                 f"the members of store {leader.group!r} are not on {spread} machines yet ({sentence}): {advice}",
                 outcome="unknown",

@@ -286,7 +286,7 @@ class Members:
         if member.directory_id is None:
             raise MembershipError(
                 f"cannot promote member {member_id}, because its slot is empty: wait until the store has started the "
-                f"member on a node (see {shell_command(self._group, 'member list')})"
+                f"member on a node (see {self._leader.listing()})"
             )
         if member.voter:
             raise MembershipError(f"member {member_id} votes already, so it does not need to be promoted")
@@ -333,13 +333,13 @@ class Members:
         member = self._leader.find_member(member_id, _for_one_change(deadline))
         if member.voter:
             # Checked before leadership is moved.
-            _require_others(self._group, self._leader.view(_for_one_change(deadline)), member)
+            _require_others(self._leader, self._leader.view(_for_one_change(deadline)), member)
             self._stop_leading(member.member_id, deadline)
 
             def change(view: Membership, _: bool) -> Change | None:
                 wanted = self._removal(view, member, keep_slot=True)
                 if wanted is not None:
-                    _require_others(self._group, view, member)  # another replacement may have begun since
+                    _require_others(self._leader, view, member)  # another replacement may have begun since
                 return wanted
 
             self._leader.change(change, _for_one_change(deadline))
@@ -389,14 +389,14 @@ class Members:
             if not isinstance(ended, TransferEnded):
                 raise TransferFailed(
                     f"the leader, member {view.leader}, did not confirm in time whether leadership of store "
-                    f"{self._group!r} moved: run {shell_command(self._group, 'member list')} to see the current leader",
+                    f"{self._group!r} moved: run {self._leader.listing()} to see the current leader",
                     outcome="unknown",
                 )
             again = ended.why in (TransferEnd.NOT_LEADER, TransferEnd.STEPPED_DOWN)
             if not again or deadline.has_passed:
                 raise TransferFailed(
                     f"leadership of store {self._group!r} did not move ({ended.why.value}): member {view.leader} "
-                    f"still leads; see {shell_command(self._group, 'member list')} for members that lag, and try again",
+                    f"still leads; see {self._leader.listing()} for members that lag, and try again",
                     outcome="not_done",
                 )
 
@@ -445,7 +445,7 @@ class Members:
             if wanted.member_id in (source, target):
                 raise MembershipError(
                     f"member {source} of store {self._group!r} is moving to another machine as member {target}: wait "
-                    f"until {shell_command(self._group, 'member list')} shows only one of them, and try again",
+                    f"until {self._leader.listing()} shows only one of them, and try again",
                     retryable=True,
                 )
         if current.directory_id != wanted.directory_id:
@@ -453,7 +453,7 @@ class Members:
                 return None
             raise MembershipError(
                 f"member {wanted.member_id} of store {self._group!r} was replaced meanwhile, and was not removed: "
-                f"check {shell_command(self._group, 'member list')}, and repeat the removal if you still want it"
+                f"check {self._leader.listing()}, and repeat the removal if you still want it"
             )
         if current.directory_id is None:
             return RemoveSlot(member_id=current.member_id)
@@ -492,7 +492,7 @@ def _row(view: Membership, member: MemberView) -> MemberRow:
     )
 
 
-def _require_others(group: str, view: Membership, replaced: MemberView) -> None:
+def _require_others(leader: GroupLeader, view: Membership, replaced: MemberView) -> None:
     """Rejects overlapping replacements that would leave acknowledged writes on fewer than a majority of the disks."""
     joining_ids = [int(member.member_id) for member in view.members if not member.voter]
     left = sum(member.voter for member in view.members if member.member_id != replaced.member_id)
@@ -500,5 +500,5 @@ def _require_others(group: str, view: Membership, replaced: MemberView) -> None:
         raise MembershipError(
             f"cannot replace member {replaced.member_id} now, because member {joining_ids[0]} does not vote yet and "
             f"too few voters would remain: wait until member {joining_ids[0]} votes (see "
-            f"{shell_command(group, 'member list')}), or remove that member"
+            f"{leader.listing()}), or remove that member"
         )

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import pickle
+import time
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -84,6 +86,28 @@ class TestCalls:
             assert slots(sim)[3] == "learner"
             sim.faults.heal()
             assert sim.membership.add(3) == 3
+
+    def test_no_error_in_a_traceback_advises_a_shell_command(self) -> None:
+        def remove_later() -> None:
+            time.sleep(3)
+            kv.membership("jobs").remove(3)
+
+        with simulate() as sim:
+            sim.faults.cut(None, None, method="join")
+            sim.task(remove_later)
+            with pytest.raises(MembershipError, match=r"no member 3.*may already have taken effect") as caught:
+                sim.membership.add()
+            shown = "".join(traceback.format_exception(caught.value))
+            assert (shown.count("see `membership.list()`"), shown.count("`raft-kv")) == (2, 0)
+
+    def test_the_advice_of_a_rejected_removal_finds_the_unreachable_member(self) -> None:
+        with simulate() as sim:
+            down, other = {0, 1, 2} - {sim.faults.pick("leader")}
+            sim.faults.isolate(down)
+            sim.sleep(3)
+            with pytest.raises(MembershipError, match=r"unreachable members with `membership\.list\(\)`"):
+                sim.membership.remove(other)
+            assert [row.id for row in sim.membership.list() if (row.silent_ms or 0) > 1000] == [down]
 
     def test_without_a_majority_nothing_is_changed(self) -> None:
         with simulate() as sim:
