@@ -8,6 +8,8 @@ from contextlib import contextmanager
 import ray
 from ray.cluster_utils import Cluster
 
+from raft_actors.network.local_ray import long_start_timeouts
+
 
 @contextmanager
 def ray_of_nodes(racks: Sequence[str], store_bytes: int) -> Iterator[None]:
@@ -18,9 +20,10 @@ def ray_of_nodes(racks: Sequence[str], store_bytes: int) -> Iterator[None]:
     cluster = Cluster()
     try:
         for rack in racks:
-            cluster.add_node(
-                num_cpus=1, labels={"rack": rack}, include_dashboard=False, object_store_memory=store_bytes
-            )
+            with long_start_timeouts():
+                cluster.add_node(
+                    num_cpus=1, labels={"rack": rack}, include_dashboard=False, object_store_memory=store_bytes
+                )
         ray.init(address=cluster.address, log_to_driver=False, logging_level="ERROR")
         yield
     finally:

@@ -19,6 +19,10 @@ def saw(module_data_dir: str) -> dict[str, Any]:
     return run_scenario("three_nodes.py", module_data_dir)
 
 
+def test_a_node_of_the_scenarios_starts_however_late_its_agents_are(data_dir: str) -> None:
+    assert run_scenario("late_agents.py", data_dir) == {"racks": ["early", "late"], "a task's result": "late"}
+
+
 def test_a_storage_path_that_the_nodes_do_not_share_is_rejected_and_names_a_node(saw: dict[str, Any]) -> None:
     assert saw["a folder that is not shared"].startswith("on node ")
     assert "a folder that all nodes share" in saw["a folder that is not shared"]

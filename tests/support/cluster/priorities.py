@@ -16,7 +16,7 @@ import ray
 from ray._private.state import actors
 
 from raft_actors import faults, kv
-from raft_actors.network.local_ray_internals import preassigned_agent_ports
+from raft_actors.network.local_ray import long_start_timeouts
 from tests.support.cluster.world import PATIENCE_S
 
 
@@ -39,7 +39,7 @@ def added_niceness(pid: int) -> int:
 
 def main(root: Path) -> dict[str, Any]:
     """Runs the scenario, and returns the observations that the test checks."""
-    with preassigned_agent_ports():
+    with long_start_timeouts():
         ray.init(address="local", num_cpus=2, include_dashboard=False, object_store_memory=10**8)
     kv.start(members=1, record_dir=str(root / "runs"), faults=True, start_timeout_s=PATIENCE_S)
     with faults.connect("default", timeout_s=PATIENCE_S) as injector:

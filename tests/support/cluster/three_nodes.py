@@ -28,6 +28,7 @@ from raft_actors.cluster.nodes import live_nodes
 from raft_actors.cluster.restore.probing import begin_check, name_of, why_unfit
 from raft_actors.config import ArchiveOptions
 from raft_actors.errors import BucketError, StartTimeout
+from raft_actors.network.local_ray import long_start_timeouts
 from raft_actors.network.priority import NICENESS_VARIABLE
 from raft_actors.peer.engine import CHECK_VARIABLE
 from tests.support.cluster.world import (
@@ -104,17 +105,17 @@ class Nodes:
             **(FORKED_AGENTS if self._fork_addresses else {}),
             **({NICENESS_VARIABLE: "0"} if has_setting else {}),
         }
-        node = self._cluster.add_node(
-            num_cpus=1,
-            node_ip_address=address,
-            labels={"rack": rack, **(labels or {})},
-            env_vars=environment,
-            include_dashboard=False,
-            include_log_monitor=False,
-            no_monitor=True,  # no autoscaler
-            object_store_memory=80 * 1024 * 1024,
-        )
-        self._nodes[rack] = node
+        with long_start_timeouts():
+            self._nodes[rack] = self._cluster.add_node(
+                num_cpus=1,
+                node_ip_address=address,
+                labels={"rack": rack, **(labels or {})},
+                env_vars=environment,
+                include_dashboard=False,
+                include_log_monitor=False,
+                no_monitor=True,  # no autoscaler
+                object_store_memory=80 * 1024 * 1024,
+            )
 
     def kill(self, rack: str) -> None:
         """SIGKILL for all processes of the node."""
