@@ -51,9 +51,13 @@ class OutsideChanges:
 
     def __init__(self, outside: Mapping[int, object], scope: object) -> None:
         self._outside, self._files = outside, dict[str, object]()
-        self.stop = files.watch(scope, self._add_file)
+        self._stop_watching, self._is_stopped = files.watch(scope, self._add_file), False
         self.unreadable: type | None = None
         """The class of a part of the outside world whose changes cannot be seen."""
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self._stop_watching()
 
     def begin_turn(self) -> None:
         self.state, self._steps = self._read(), Counter[object]()
@@ -82,6 +86,8 @@ class OutsideChanges:
         self.follow()
 
     def _trace(self, frame: FrameType, event: str, _: object) -> Any:
+        if self._is_stopped:  # if a thread ends while it is traced, Python keeps all code instrumented, and so slower
+            return sys.settrace(None)
         if event == "call" and (
             not is_users(sys.modules.get(frame.f_globals.get("__name__", "")))
             or files.is_in_method(frame, self._members)

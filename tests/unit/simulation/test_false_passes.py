@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dis
 import fcntl
 import functools
 import importlib
@@ -426,6 +427,25 @@ class TestFiles:
                     print("working", flush=True)
 
         assert explore(paying(tmp_path, work), members=1, runs=1)["crash_points"] == 0
+
+
+@pytest.mark.parametrize("is_left_waiting", [False, True])
+def test_a_search_leaves_no_code_instrumented(is_left_waiting: bool, tmp_path: Path) -> None:
+    """That would make all later runs, and the rest of the process, half as slow again."""
+
+    def is_instrumented() -> bool:
+        text_of(str(tmp_path / "missing"))
+        return "INSTRUMENTED" in dis.Bytecode(text_of, adaptive=True).dis()
+
+    def scenario(sim: Sim) -> None:
+        if is_left_waiting:
+            sim.task(lambda: time.sleep(100))
+        paying(tmp_path, lambda path, _: append(path, "receipt"))(sim)
+
+    sys.settrace(sys.gettrace())  # this clears what an earlier test may have left
+    before = is_instrumented()
+    explore(scenario, members=1, runs=1)
+    assert is_instrumented() == before
 
 
 def test_a_database_in_a_closure_is_rejected() -> None:
