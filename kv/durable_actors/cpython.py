@@ -24,7 +24,7 @@ import time
 import traceback
 import weakref
 from collections import Counter, deque
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, compress, pairwise
 from types import AsyncGeneratorType, CellType, CoroutineType, FrameType, FunctionType, GeneratorType, MethodType
@@ -181,50 +181,82 @@ def may_suspend(function: Any) -> bool:
     return _yields(function) or not _AWAIT_YIELDS
 
 
-def variables_by_attribute(init: Any, hidden: Container[str] = ()) -> dict[str, set[str]]:
-    """Returns the variables that each `self.name = ...` in `init` reads, also through other attributes. Under "" are
-    those that may reach any attribute: other statements read them, or a helper that gets `self` could, unless they are
-    only in `hidden` attributes."""
-    self_name = init.__code__.co_varnames[0]
-    found: dict[str, set[str]] = {"": set()}
-    reads: list[tuple[str, int]] = []  # each with its line
-    unclaimed: list[tuple[str, int]] = []
-    for each, following in pairwise(dis.get_instructions(init)):
-        line = each.line_number or 0
-        if "FAST" not in each.opname and "DEREF" not in each.opname:
-            continue
-        names = list(each.argval) if type(each.argval) is tuple else [each.argval]
-        attribute = following.argval if names[-1] == self_name and "_ATTR" in following.opname else ""
-        is_assignment = attribute and following.opname == "STORE_ATTR"
-        if is_assignment or (attribute and attribute in found and following.opname == "LOAD_ATTR"):
-            names[-1:] = () if is_assignment else found[attribute]
-        elif self_name in names:
-            found[""].update(*(variables for name, variables in found.items() if name not in hidden))
-        reads += (new := [(name, line) for name in names])
-        unclaimed += new
-        statement = {name for name, read_at in reads if read_at >= line}
-        if "STORE" in each.opname:  # a variable can pass its value on
-            found[""] |= statement
-        if is_assignment:
-            found.setdefault(attribute, set()).update(statement)
-            unclaimed = [read for read in unclaimed if read[1] < line]
-    found[""].update(dict(unclaimed))
-    if self_name in dict(reads) or uses_name(init, "locals"):  # as a helper may, which inspects its caller's frame
-        found[""].update(set(init.__code__.co_varnames) - dict(reads).keys())
-    return found
+def parameters_by_attribute(init: Any, cls: type, parameters: set[str]) -> dict[str, set[str]]:
+    """Returns the parameters that each `self.name = ...` reads, also through other attributes, in `init` and in the
+    functions to which it passes `self`. Under "" are those with any other use, which may reach any attribute."""
+    found: dict[str, set[str]] = {"": set() if inspect.isfunction(init) else parameters}
+    followed: dict[Any, int] = {}  # for each function, how much had been found before it
+
+    def follow(function: Any) -> None:
+        if not (inspect.isfunction(function) and function.__code__.co_varnames):  # it may read any attribute
+            found[""].update(*found.values())
+        elif followed.get(function, -1) < (size := sum(map(len, found.values()))):
+            followed[function] = sys.maxsize  # ends a recursion
+            scan(function, function.__code__.co_varnames[0], list(dis.get_instructions(function)))
+            followed[function] = size
+
+    def scan(function: Any, self_name: str, code: list[dis.Instruction]) -> None:
+        reads: list[tuple[str, int]] = []  # each with its line
+        unclaimed: list[tuple[str, int]] = []
+        for before, each, following in zip(code, code[1:], code[2:], strict=False):
+            if not (names := _variables_of(each)):
+                continue
+            line = each.line_number or 0
+            attribute = following.argval if names[-1] == self_name and "_ATTR" in following.opname else None
+            is_assignment = attribute and following.opname == "STORE_ATTR"
+            members = _definitions(cls, attribute)
+            is_constant = members and not hasattr(members[0], "__get__")
+            if attribute and (is_assignment or attribute in found or is_constant):
+                names[-1:] = () if is_assignment else found.get(attribute, ())
+            elif self_name in names:
+                is_passed = before.opname == "LOAD_GLOBAL" and (before.arg or 0) & 1 and names[0] == self_name
+                for helper in members or [is_passed and not attribute and function.__globals__.get(before.argval)]:
+                    follow(helper)
+            reads += (new := [(name, line) for name in names])
+            unclaimed += new
+            statement = {name for name, read_at in reads if read_at >= line}
+            if "STORE" in each.opname or (is_assignment and self_name in statement):  # a variable or helper gets them
+                found[""] |= statement
+            if attribute and is_assignment:
+                found.setdefault(attribute, set()).update(statement)
+                unclaimed = [read for read in unclaimed if read[1] < line]
+        found[""].update(dict(unclaimed))
+        if self_name in dict(reads) or uses_name(function, "locals"):  # a helper may inspect its caller's frame
+            found[""].update(set(function.__code__.co_varnames) - dict(reads).keys())
+
+    follow(init)
+    return {name: variables & parameters for name, variables in found.items()}
 
 
-def attributes_of_init(cls: type) -> set[str]:
-    """Returns the attributes that the class's `__init__` assigns, also in base classes and in methods that it calls."""
-    called, found = ["__init__"], set()
-    for name in called:  # the list grows
-        functions = [inspect.unwrap(vars(base)[name]) for base in cls.__mro__ if name in vars(base)]
-        for each in chain.from_iterable(map(dis.get_instructions, filter(inspect.isfunction, functions))):
-            if each.opname == "STORE_ATTR":
-                found.add(each.argval)
-            elif each.opname == "LOAD_ATTR" and (each.arg or 0) & 1 and each.argval not in called:  # 1: for a call
-                called.append(each.argval)
-    return found
+def always_assigns(cls: type, attribute: str, method: str = "__init__", callers: tuple[Any, ...] = ()) -> bool:
+    """Whether each path through the method sets `self.<attribute>`, itself or in another method of the class."""
+    function = next((each for each in _definitions(cls, method) if each not in callers), None)
+    if not inspect.isfunction(function):
+        return False
+    code: Any = dis.Bytecode(function)
+    steps = {each.offset: (each, following) for each, following in pairwise([*code, next(iter(code))])}
+    for each, following in map(steps.__getitem__, reached := [0]):  # the list grows
+        if each.opname == "RETURN_VALUE":
+            return False
+        targets = {entry.target for entry in code.exception_entries if entry.start <= each.offset < entry.end}
+        is_own = following.opname == "STORE_ATTR" and _variables_of(each)[-1:] == [*function.__code__.co_varnames[:1]]
+        is_call = each.opname in ("LOAD_ATTR", "LOAD_SUPER_ATTR") and each.arg & 1  # the lowest bit: for a call
+        if not (is_call and always_assigns(cls, attribute, each.argval, (*callers, function))):
+            ends = each.opname.startswith(("JUMP", "RAISE", "RERAISE")) or (is_own and following.argval == attribute)
+            targets |= {each.jump_target or 0, 0 if ends else following.offset}
+        reached += targets.difference(reached)
+    return True
+
+
+def _variables_of(each: dis.Instruction) -> list[str]:
+    names = list(each.argval) if type(each.argval) is tuple else [each.argval]
+    return names if "FAST" in each.opname or "DEREF" in each.opname else []
+
+
+def _definitions(cls: type, name: str | None) -> list[Any]:
+    """Returns what the class and its bases, except `object`, have under this name. Functions lose their decorators."""
+    members = [vars(base)[name] for base in cls.__mro__[:-1] if name in vars(base)]
+    return [inspect.unwrap(member) if inspect.isfunction(member) else member for member in members]
 
 
 def uses_name(function: Any, name: str) -> bool:

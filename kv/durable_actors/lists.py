@@ -419,6 +419,11 @@ def _position(index: SupportsIndex, name: str = "index") -> int:
         raise WrongArgumentType(rejection(name, index, "an int, to be a position in a kv.List")) from None
 
 
+def as_plain(value: Any) -> Any:
+    """Returns a `kv.Table` as a dict, a `kv.List` as a list, and any other value as it is."""
+    return dict(value) if type(value) is Table else list(value) if type(value) is List else value
+
+
 def inner_table(value: Any) -> Any:
     """Returns the table behind a `kv.List`, and any other value as it is."""
     return value._table if type(value) is List else value

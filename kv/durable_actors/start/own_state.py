@@ -2,105 +2,92 @@
 
 A start compares hashes of each attribute's first value, and of each argument that can reach that attribute. Neither
 alone is evidence: `__init__` may draw an id, and an argument may only switch logging on. The start is rejected if one
-of the two has changed, unless the other is known to be the same.
+of the two has changed, unless the other is known to be the same. The code of `__init__` and of its helpers shows what
+an argument can reach (`cpython.parameters_by_attribute`). In doubt, that is every attribute.
 """
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Container
+import contextlib
+from collections.abc import Collection
 from typing import Any, Final
 
 from raft_actors.common.signatures import signature_of
 from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.errors import StateRejected
 from raft_actors.kv.durable_actors.layout import ActorManifest
-from raft_actors.kv.durable_actors.lists import List
+from raft_actors.kv.durable_actors.lists import List, as_plain
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.start.versions import CreatedState
 from raft_actors.kv.durable_actors.state.changes.fingerprints import deep_fingerprint, differ
 from raft_actors.kv.durable_actors.table import Table
 
+_CHANGED, _UNKNOWN, _SAME = 1, 0, -1
 _SELF: Final = object()
 _FORMAT_WITH_HASHES: Final = 7
-_PLAIN: Final[dict[type, Any]] = {Table: dict, List: list}
 
 
 class InitArguments:
     """The arguments of one run of `__init__`."""
 
-    def __init__(self, init: Any, arguments: Arguments, transient: frozenset[str]) -> None:
+    def __init__(self, cls: type, init: Any, arguments: Arguments, transient: frozenset[str]) -> None:
         """Call this before `__init__`, which may consume an argument. One that only transient attributes get is not
-        hashed here, because it may be as large as a model."""
-        self._init = init
-        self._values: dict[str, Any] = {"args": arguments[0], "kwargs": arguments[1]}
-        self._passed = self._values
-        try:
+        hashed, because it may be a secret, or as large as a model."""
+        self._values: dict[str, Any] = {}
+        with contextlib.suppress(TypeError):  # `__init__` will raise Python's own error
             bound = signature_of(init, follow_wrapped=False).bind(_SELF, *arguments[0], **arguments[1])
-            self._passed = dict(bound.arguments) if any(arguments) else {}
+            self._passed = set(bound.arguments if any(arguments) else ())
             bound.apply_defaults()
             self._values = {name: value for name, value in bound.arguments.items() if value is not _SELF}
-        except TypeError:  # `__init__` will raise Python's own error
-            self._init = None
-        saved = [names for attribute, names in self._parameters(transient).items() if attribute not in transient]
-        self._hashes = {name: deep_fingerprint(self._values[name]) for name in set[str]().union(*saved)}
+        self._found = cpython.parameters_by_attribute(init, cls, set(self._values))
+        self._hashes = {name: deep_fingerprint(self._values[name]) for name in self._reaching_any_but(transient)}
 
-    def _parameters(self, hidden: Container[str]) -> dict[str, set[str]]:
-        """Returns those that can reach each attribute, and under "" those that can reach any."""
-        if not inspect.isfunction(self._init):
-            return {"": set(self._values)}
-        return {name: v & self._values.keys() for name, v in cpython.variables_by_attribute(self._init, hidden).items()}
+    def _reaching_any_but(self, attributes: Collection[str]) -> set[str]:
+        return {each for name, parameters in self._found.items() if name not in attributes for each in parameters}
 
-    def trace(self, created: CreatedState, unsaved: dict[str, Any]) -> None:
-        """Call this after `__init__`. `unsaved`: the transient attributes. An argument that is the value of one is
-        configuration, or a secret, so a helper is not suspected of saving it."""
+    def trace(self, created: CreatedState, transient: Collection[str]) -> None:
+        """Call this after `__init__`, with the transient attributes that the object has."""
         self._created = created
-        self._unsaved = {*unsaved, *created.resource_attributes.names}
-        hidden = {name: id(value) for name, value in unsaved.items() if id(value) in map(id, self._values.values())}
-        found = self._parameters(hidden)
-        self._loose = {name for name in found.pop("") if id(self._values[name]) not in hidden.values()}
-        by_setter = set[str]().union(*map(found.__getitem__, found.keys() - created.attributes.keys() - self._unsaved))
-        self._sources = {name: self._loose | found.get(name, by_setter) for name in created.attributes}
-        needed = self._loose.union(*self._sources.values())
+        self._unsaved = {*transient, *created.resource_attributes.names}
+        by_setter = self._reaching_any_but({*created.attributes, *self._unsaved})
+        self._sources = {name: self._found[""] | self._found.get(name, by_setter) for name in created.attributes}
+        needed = self._found[""].union(*self._sources.values())
         self._hashes = {name: self._hashes.get(name) or deep_fingerprint(self._values[name]) for name in needed}
         self.fingerprints = {name: digits for name, (digits, _) in self._hashes.items()}
         """By parameter. Also, as ".jobs", each first value that `initial` leaves out, such as a table's contents."""
         for name, value in created.attributes.items():
-            if self._sources[name] and (type(value) in _PLAIN or not created.fingerprints[name]):
-                self.fingerprints[f".{name}"] = self._hash_attribute(name)[0]
+            if self._sources[name] and (type(value) in (Table, List) or not created.fingerprints[name]):
+                self.fingerprints[f".{name}"] = deep_fingerprint(as_plain(value))[0]
 
-    def _hash_attribute(self, name: str) -> tuple[str, bool]:
-        value = self._created.attributes[name]
-        return deep_fingerprint(_PLAIN[type(value)](value) if type(value) in _PLAIN else value)
+    def _compare_attribute(self, name: str, manifest: ActorManifest) -> int:
+        """A first value that cannot be hashed at all counts as changed."""
+        if name not in self._sources:  # only the earlier `__init__` has created it
+            return _UNKNOWN
+        value, old = self._created.attributes[name], manifest.initial[name]
+        new = self.fingerprints.get(f".{name}", self._created.fingerprints[name])
+        if f".{name}" in self.fingerprints and not self._created.converts(name, manifest):
+            # Release 3.2 has not hashed a table's contents, so only an empty one counts as the same.
+            old = manifest.arguments.get(f".{name}", new if type(value) in (Table, List) and not value else "")
+        if not (new and old) or differ(new, old) or name in self._created.differences(manifest):
+            return _CHANGED
+        return _UNKNOWN if deep_fingerprint(as_plain(value))[1] else _SAME
 
-    def _has_changed(self, name: str, manifest: ActorManifest) -> bool:
-        """Whether the attribute's first value is another one, or cannot be compared at all."""
-        if (new := self.fingerprints.get(f".{name}")) is None or self._created.converts(name, manifest):
-            new, old = new or self._created.fingerprints[name], manifest.initial[name]
-        elif (old := manifest.arguments.get(f".{name}", "")) == "" and type(self._created.attributes[name]) in _PLAIN:
-            return bool(self._created.attributes[name])  # release 3.2 has not hashed a table's contents
-        return not (new and old) or differ(new, old)
+    def _compare_argument(self, name: str, manifest: ActorManifest) -> int:
+        (new, is_opaque), old = self._hashes[name], manifest.arguments.get(name)
+        if old is None and manifest.format >= _FORMAT_WITH_HASHES and name not in self._passed:
+            return _SAME  # a new parameter that the caller leaves out is merely new code
+        return _CHANGED if differ(new, old) else _UNKNOWN if is_opaque or not old else _SAME
 
     def require_own_state(self, manifest: ActorManifest, key: str) -> None:
         """Raises `StateRejected`. A state of release 3.2 has no hashes, so no argument is known to be the same."""
-        stored = manifest.arguments
-        changed = {name for name, (new, _) in self._hashes.items() if differ(new, stored.get(name))}
-        same = {name for name, (_, is_opaque) in self._hashes.items() if stored.get(name) and not is_opaque} - changed
-        if manifest.format >= _FORMAT_WITH_HASHES:  # a new parameter that the caller leaves out is merely new code
-            same |= self._hashes.keys() - stored.keys() - self._passed.keys()
-        differences = self._created.differences(manifest)
         for name in sorted(manifest.initial.keys() - self._unsaved):
-            if (sources := self._sources.get(name)) is None:  # only the earlier `__init__` has created it
-                suspects = self._loose & changed
-            elif sources - same and (name in differences or self._has_changed(name, manifest)):
-                suspects = sources - same
-            else:
-                suspects = sources & changed if sources & changed and self._hash_attribute(name)[1] else set()
-            if suspects:
+            compared = [(self._compare_argument(p, manifest), p) for p in self._sources.get(name, self._found[""])]
+            evidence, parameter = max(compared, default=(_SAME, ""))
+            if evidence != _SAME and evidence + self._compare_attribute(name, manifest) > 0:
                 raise StateRejected(
                     f"all {key} objects without key= share one state, whose {name} may have come from another argument "
-                    f"for {min(suspects & changed or suspects)}, so this one has not started: pass key={key!r} to "
-                    f"@kv.durable to continue from that state, with its saved {name}. For a state of each user, pass a "
-                    "function of the arguments, as in key=lambda user: user",
+                    f"for {parameter}, so this one has not started: pass key={key!r} to @kv.durable to continue from "
+                    f"that state, with its saved {name}. For a state of each user, pass a function of the arguments, "
+                    "as in key=lambda user: user",
                     outcome="not_done",
                 )

@@ -194,15 +194,14 @@ class ObjectBuilder:
             is_named_after_class = self._settings.key is None and not self._process.has_own_process
             if is_first_build and is_named_after_class and live.current.key == self._class_name:
                 made = self._construction
-                self._arguments = InitArguments(made.init, (made.args, made.kwargs), self._settings.transient)
+                self._arguments = InitArguments(made.cls, made.init, (made.args, made.kwargs), self._settings.transient)
             await self._construct(live)
             new_threads = [thread for thread in outside_pools(threading.enumerate()) if thread not in old_threads]
             arguments = (*self._construction.args, *self._construction.kwargs.values())
             installer = StateInstaller(live, self._settings.transient, new_threads, arguments)
         created = installer.created  # describes the attributes as `__init__` has left them
         if is_first_build and self._arguments is not None:
-            unsaved = {name: v for name, v in attributes_of(live.actor).items() if name in self._settings.transient}
-            self._arguments.trace(created, unsaved)
+            self._arguments.trace(created, attributes_of(live.actor).keys() & self._settings.transient)
         sent_by_init = tuple(live.unsent.outgoing)  # the writes of `kv.send` and `kv.enqueue`
 
         with live.scheduler.hold():  # steps 2 to 4

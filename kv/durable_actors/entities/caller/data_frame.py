@@ -31,13 +31,12 @@ from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
 from raft_actors.kv.durable_actors.errors import MigrationFailed
 from raft_actors.kv.durable_actors.head import ActorHead
 from raft_actors.kv.durable_actors.layout import MANIFESTS, ActorKeys, ActorManifest
-from raft_actors.kv.durable_actors.lists import List
+from raft_actors.kv.durable_actors.lists import as_plain
 from raft_actors.kv.durable_actors.process.advice import LOG
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start.versions import migrated
 from raft_actors.kv.durable_actors.state.changes.chunks import sizes_by_path
 from raft_actors.kv.durable_actors.store import decode_listed, read_at_one_moment, read_ranges
-from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS
 from raft_actors.kv.errors import HistoryGone, ValueUnreadable
 from raft_actors.kv.types import Encoded, Versioned
@@ -53,7 +52,6 @@ _DAMAGE: Final = (AttributeError, LookupError, TypeError, ValueError)
 """What decoding raises if something else has written to an entity's keys."""
 _ADDED_COLUMNS: Final = ("size_bytes", "last_change", "version")
 """The columns that follow the attributes."""
-_PLAIN: Final[dict[type, Callable[[Any], Any]]] = {Table: dict, List: list}
 _READ_RAW: Final = "pass migrate=False to read each row as it is stored, with its version in the column `version`"
 
 
@@ -88,8 +86,8 @@ def read_frame(
     deployed, deployment = _deployed(store, name) if migrate and attributes else (0, None)
     cls = route.classes.get(deployment) or route.classes.get(deployed)
     settings: DurableSettings | None = getattr(cls, SETTINGS, None)
-    created = cpython.attributes_of_init(cls) - settings.transient if cls and settings else set()
     lacking: dict[str, str] = {}  # by attribute: a row of earlier code that has never had it
+    facts: set[tuple[str, bool, bool]] = set()  # of each attribute and row: is the row new, has `__init__` set it?
     versions: set[int] = set()  # those of the rows' values
     prefix = state_prefix(name)
     phase = f"reading the entities {name!r}"
@@ -108,10 +106,9 @@ def read_frame(
                     values = plain_attributes(
                         store, state.manifest, state.stored, allow_pickle=allow_pickle, names=attributes
                     )
-                if deployment and state.manifest.deployment == deployment:
-                    created.update(state.manifest.initial)
-                elif deployment:
-                    lacking |= dict.fromkeys(set(attributes) - values.keys() - state.manifest.initial.keys(), key)
+                initial, is_new = state.manifest.initial, state.manifest.deployment == deployment
+                lacking |= dict.fromkeys(() if is_new else set(attributes) - values.keys() - initial.keys(), key)
+                facts.update((each, is_new, each in initial) for each in attributes)
                 versions.add(max(deployed, state.manifest.version))
                 rows[entity_id] = [*map(values.get, attributes), *_added_values(state)]
                 saved_names.update(values)
@@ -127,12 +124,14 @@ def read_frame(
             f"{name!r} has rows of the versions {sorted(versions)}, and the highest was not deployed when the read "
             f"began: read again after its deployment, or {_READ_RAW}"
         )
-    if unknown := min(created & lacking.keys(), default=None):
-        raise MigrationFailed(
-            f"{lacking[unknown]!r} has not saved {unknown}, whose value only the deployed __init__ knows: call each "
-            f"entity once, or set {unknown} in a migrate= function. If __init__ sets it only for some entities, "
-            f"{_READ_RAW}"
-        )
+    for each in sorted(lacking if deployment else ()):
+        # Without the class, only the rows show a new attribute: all new rows began with it, and no old one did.
+        is_set = {fact[1:] for fact in facts if fact[0] == each} == {(True, True), (False, False)}
+        if (cpython.always_assigns(cls, each) and each not in settings.transient) if cls and settings else is_set:
+            raise MigrationFailed(
+                f"{lacking[each]!r} has not saved {each}, whose value only the deployed __init__ knows: call each "
+                f"entity once, or set {each} in a migrate= function, or {_READ_RAW}"
+            )
     if damaged:
         first_id = min(damaged)
         text = "to_frame has left the rows of %d damaged entities of %r empty, such as %r: %s"
@@ -182,9 +181,7 @@ def _migrated_values(
             values = migrated(values, (), state.manifest, settings)
         if reset := [name for name in names if values.get(name) is MISSING]:
             raise MigrationFailed(f"migrate resets {reset[0]} to a value that only __init__ knows")
-        return {
-            name: _PLAIN.get(type(value), lambda same: same)(value) for name, value in values.items() if name in names
-        }
+        return {name: as_plain(value) for name, value in values.items() if name in names}
     except Exception as failure:  # `migrate` may raise anything
         raise MigrationFailed(
             f"to_frame cannot migrate {key!r} from version {state.manifest.version} ({describe(failure)}): {_READ_RAW}"

@@ -329,7 +329,7 @@ class Entities(CollectionHandle):
 
         Raises:
             DurableActorError: A row cannot be migrated. Or one of its `attributes` would get its value from the
-                deployed `__init__`, because the attribute is new, or the migration resets it.
+                deployed `__init__`, because the migration resets it, or it is new and `__init__` always sets it.
             ImportError: pandas is not installed.
             InvalidArgument: A name is no str.
         """

@@ -2,49 +2,38 @@
 
 Other code may change such a container too, even while a call is suspended. So only a change that appears while the
 object's own code runs is rejected. Any other change is logged. `__init__` and `__setstate__` may change a container.
-
-A call compares up to `ITEMS_MAX` items, nested ones too. A start warns of a class that has more than half as many.
+Every call compares all items, nested ones too.
 """
 
 from __future__ import annotations
 
 import inspect
+import sys
 from collections import deque
 from collections.abc import Collection
-from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from functools import lru_cache, partial
+from typing import Any, Final
 
 from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.state.objects.parts import reachable
 from raft_actors.kv.durable_actors.store import attributes_of
 from raft_actors.kv.errors import TypeMismatch
 
-ITEMS_MAX: Final = 100_000
-"""Bounds the items that a call compares, over all containers. Of those that do not fit, it compares the lengths."""
-CONTAINER_ITEMS: Final = 100
-"""Looking at one container takes about as long as comparing this many items."""
-KEY_ITEMS: Final = 10
-"""A key of a dict or set counts as this many items, because comparing it takes a lookup."""
+LARGE_BYTES: Final = 256 * 1024
+"""A start warns of an attribute whose containers are larger. Entities, which would only warn, do not search it."""
 _CONTAINERS: Final = (list, dict, set, deque, bytearray)
 _ADVICE: Final = "create it in __init__, or list it in transient= if it is a cache or a constant"
 _CHANGED: Final = f"%s has changed, but belongs to the class and is not saved: {_ADVICE}"
-_LARGE: Final = (
-    "%s is large, and belongs to the class, which is not saved. Every call searches only a part of it for a change, "
-    f"and can miss one in the rest: {_ADVICE}"
-)
+_LARGE: Final = f"%s is large, and belongs to the class, which is not saved. %s: {_ADVICE}"
+type _Watched = tuple[str, Any, Any]
+"""The name of a class's attribute, a container in it, and a shallow copy of that container."""
 
 
-class _Watched(NamedTuple):
-    name: str
-    container: Any
-    copy: Any
-    fits: bool
-
-    def has_changed(self) -> bool:
-        try:
-            return self.copy.__eq__(self.container) is not True if self.fits else len(self.copy) != len(self.container)
-        except Exception:  # only an item that was replaced is compared, and an array raises then
-            return True
+def _differs(container: Any, copy: Any) -> bool:
+    try:
+        return copy.__eq__(container) is not True
+    except Exception:  # only an item that was replaced is compared, and an array raises then
+        return True
 
 
 class ClassContainers:
@@ -63,28 +52,21 @@ class ClassContainers:
         self._watch()
 
     def _watch(self) -> None:
-        found = sorted(self._members, key=lambda member: len(member[1]))
-        watched: dict[int, _Watched] = {}
-        items_left = ITEMS_MAX
-        for name, container in found:  # the list grows
-            if id(container) in watched or id(container) in self._ignored:
-                continue
-            plain_type: Any = next(base for base in _CONTAINERS if isinstance(container, base))
-            copy = plain_type(container)
-            item_count = len(copy) * (KEY_ITEMS if isinstance(copy, dict | set) else 1)
-            if fits := item_count <= items_left:
-                items_left -= item_count
-                for item in copy.values() if isinstance(copy, dict) else copy:
-                    if isinstance(item, _CONTAINERS) and items_left >= CONTAINER_ITEMS:
-                        items_left -= CONTAINER_ITEMS
-                        found.append((name, item))
-            watched[id(container)] = _Watched(name, container, copy, fits)
-            if not fits or items_left < CONTAINER_ITEMS:
-                warn_once(_LARGE, name)
-        self._watched = list(watched.values())
+        every: list[_Watched] = []
+        for name, member in self._members:
+            watched: dict[int, _Watched] = {}
+            for container in (found := [member]):  # the list grows
+                if id(container) not in watched and id(container) not in self._ignored:
+                    copy = next(base for base in _CONTAINERS if isinstance(container, base))(container)
+                    watched[id(container)] = name, container, copy
+                    found += (v for v in (copy.values() if type(copy) is dict else copy) if isinstance(v, _CONTAINERS))
+            if is_large := sum(sys.getsizeof(copy) for *_, copy in watched.values()) > LARGE_BYTES:
+                warn_once(_LARGE, name, "Entities do not notice a change" if self._is_entity else "It slows every call")
+            every += () if is_large and self._is_entity else watched.values()
+        self._watched = every
 
     def changed(self) -> list[_Watched]:
-        return [watched for watched in self._watched if watched.has_changed()]
+        return [(name, container, copy) for name, container, copy in self._watched if _differs(container, copy)]
 
     def begin_step(self) -> None:
         if not (self._is_in_step or self._has_own_change or self._is_entity):
@@ -103,7 +85,7 @@ class ClassContainers:
             self._has_own_change = True
 
     def _accept(self) -> None:
-        for name, container, *_ in (changed := self.changed()):
+        for name, container, _ in (changed := self.changed()):
             warn_once(_CHANGED, name)
             if self._is_entity:
                 self._ignored[id(container)] = container
@@ -115,7 +97,7 @@ class ClassContainers:
         if self._is_in_step:
             self.blame()
         if self._has_own_change:
-            for name, container, *_ in self.changed():
+            for name, container, _ in self.changed():
                 if not any(part is container for part in reachable(attributes_of(actor).values(), actor)):
                     raise TypeMismatch(_CHANGED % name)
                 self._ignored[id(container)] = container
@@ -126,12 +108,10 @@ class ClassContainers:
 
     def undo(self) -> None:
         """Puts the earlier items back, because a repeat of the rejected call must not find its change."""
-        for _, container, copy, _ in self.changed() if self._has_own_change else ():
+        for _, container, copy in self.changed() if self._has_own_change else ():
             container.clear()
             (container.update if isinstance(container, dict | set) else container.extend)(copy)
 
 
-@lru_cache(100)
-def containers_of_entities(cls: type, transient: frozenset[str]) -> ClassContainers:
-    """The entities of a class share one copy of its containers."""
-    return ClassContainers(cls, transient, is_entity=True)
+containers_of_entities: Final = lru_cache(100)(partial(ClassContainers, is_entity=True))
+"""The entities of a class share one copy of its containers."""

@@ -321,12 +321,12 @@ class TrackedTable:
         # other items. So compare those other items.
         self._uses.touched |= dict.fromkeys(self._items.sharers(self._uses.removed) - self._uses.removed)
         keys = self._compared_keys()
-        # The quick check is only for items that are saved already, were not removed, and hold no `ObjectRef` or mark.
+        # The quick check is only for items that are saved already, were not removed, and hold no `ObjectRef`.
         # A call may have read the whole list, so these filters run without a loop in Python.
         eligible: Iterable[Any] = filter(self._saved.__contains__, keys)
-        for excluded in filter(None, (self._uses.removed, self._references, self.marks)):
+        for excluded in filter(None, (self._uses.removed, self._references)):
             eligible = filterfalse(excluded.__contains__, eligible)
-        unchanged = self._items.unchanged(self.table._entries, eligible, self._saved)
+        unchanged = self._items.unchanged(self.table._entries, eligible, self._saved, self.marks)
 
         self._items_to_compare = dict.fromkeys(filterfalse(unchanged.__contains__, keys))
         comparison = self._compare_each()
@@ -549,7 +549,7 @@ def digest_of(part: object, codec: StateCodec) -> int:
 
 
 def new_mark(name: str, rank: int, part: object, codec: StateCodec) -> Mark:
-    return Mark(name, rank, Pin.of(part), digest_of(part, codec))
+    return Mark(name, rank, Pin.by_id.setdefault(id(part), Pin(part)), digest_of(part, codec))
 
 
 def _with_parts(marks: list[Mark], value: object, codec: StateCodec) -> list[Mark]:

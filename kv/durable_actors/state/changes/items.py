@@ -65,10 +65,6 @@ class Pin:
     def __init__(self, part: Any) -> None:
         self.part = part
 
-    @classmethod
-    def of(cls, part: Any) -> Pin:
-        return cls.by_id.setdefault(id(part), cls(part))
-
 
 class ListItems:
     """Knows which items of one list share a part, so that an item is not mistaken for an outside holder of that part.
@@ -153,19 +149,20 @@ class ListItems:
                 found.update(sharers)
         return found
 
-    def unchanged(self, items: Mapping[Any, Any], keys: Iterable[Any], saved: Mapping[Any, Any]) -> set[Any]:
+    def unchanged(self, items: dict[Any, Any], keys: Iterable[Any], saved: dict[Any, Any], marks: Any) -> set[Any]:
         """Returns those of the keys whose items still pickle to the bytes in `saved`, and to which nothing else refers,
         at any depth. No attribute holds such an item, and it cannot change until code reads it from the list again. In
         any doubt an item is left out of the result, and entries.py then compares it in full.
 
-        `items`: all items of the list, by key. `saved`: their pickles as of the last dirty check."""
+        `items`: all items of the list, by key. `saved`, `marks`: their pickles and marks at the last dirty check."""
         with contextlib.suppress(Exception):  # a thread may have removed an item, and pickling may raise anything
             # Look for holders first, or a thread could change an item after its pickling and then drop its reference.
             # There may be many items, so `map` and its kin take the place of loops in Python.
             without_shared_parts = filterfalse(self._counts.__contains__, keys)
             unheld_keys = cpython.keys_without_references(items, without_shared_parts)
             values = list(map(items.__getitem__, unheld_keys))
-            classes = _classes_if_unshared(values)
+            pinned = {id(mark.part) for key in unheld_keys if key in marks for mark in marks[key]} if marks else None
+            classes = _classes_if_unshared(values, pinned)
             if not classes:
                 return set()
             if classes <= _BUILT_IN_DATA:
@@ -179,9 +176,9 @@ class ListItems:
         return set()
 
 
-def _classes_if_unshared(values: list[Any]) -> set[type] | None:
+def _classes_if_unshared(values: list[Any], pinned: set[int] | None = None) -> set[type] | None:
     """Returns the classes that occur in the values, at any depth. Returns None if a mutable part may have a holder
-    other than the one object that contains it.
+    other than the one object that contains it, or if a `pinned` part (`Pin`), given by id, is no longer in the values.
 
     A constant with several holders is harmless, and its inside is not searched. It adds `object` to the classes, so
     that `unchanged` does not take the values for plain built-in data.
@@ -201,11 +198,14 @@ def _classes_if_unshared(values: list[Any]) -> set[type] | None:
         parts = dict(enumerate([part for part in cpython.referents(*level) if type(part) not in SCALARS]))
         # The parts with more than one reference. `beyond=1` allows for that of the containing object.
         for key in parts.keys() - cpython.keys_without_references(parts, parts, beyond=1):
-            if not is_constant(parts.pop(key)):
+            if pinned and id(parts[key]) in pinned and cpython.outside_references(parts, key) == 2:
+                pinned.remove(id(parts[key]))
+            elif is_constant(parts.pop(key)):
+                classes.add(object)
+            else:
                 return None
-            classes.add(object)
         level = list(parts.values())
-    return classes
+    return None if pinned else classes
 
 
 def _shows_all_references(value: Any) -> bool:

@@ -22,8 +22,10 @@ from raft_actors.kv.durable_actors.state.objects.parts import changeable_parts
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.errors import TypeMismatch
 
+type _Compared = dict[TrackedTable, Comparison]
 
-def update_marks(compared: dict[TrackedTable, Comparison], repeated_ids: set[int], codec: StateCodec) -> list[Mark]:
+
+def update_marks(compared: _Compared, repeated_ids: set[int], codec: StateCodec) -> list[Mark]:
     """Fills each `Comparison.marks`, and returns the marks whose parts have changed. `repeated_ids`: the mutable
     objects that are in several compared entries."""
     earlier: dict[int, Mark] = {}
@@ -49,10 +51,7 @@ def update_marks(compared: dict[TrackedTable, Comparison], repeated_ids: set[int
 
 
 def require_unshared(
-    changed: list[Mark],
-    tables: Iterable[TrackedTable],
-    compared: dict[TrackedTable, Comparison],
-    aliases: list[UsedEntry],
+    changed: list[Mark], tables: Iterable[TrackedTable], compared: _Compared, aliases: list[UsedEntry]
 ) -> None:
     """Raises `TypeMismatch`, unless each entry with such a mark saves the change, and a restart would separate none."""
     new = {(table, key): marks for table, comparison in compared.items() for key, marks in comparison.marks.items()}

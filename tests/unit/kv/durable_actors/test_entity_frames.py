@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import pickle
 import re
 import sys
 from collections.abc import Callable
 from datetime import UTC, date, datetime
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -401,17 +402,57 @@ def test_an_attribute_that_only_the_new_init_creates_raises(version: int, chat: 
     assert list(chat.to_frame("plan").plan) == ["free"] * 2
 
 
-def test_the_advice_covers_an_attribute_that_only_some_entities_get(chat: Entities) -> None:
-    def init(self: Any, user: str) -> None:
+class Badges(Profile):
+    def in_a_branch(self, user: str) -> None:
         if user == "ann":
             self.badge = "gold"
 
+    def after_a_return(self, user: str) -> None:
+        if user != "ann":
+            return
+        self.badge = "gold"
+
+    def unless_it_raises(self, user: str) -> None:
+        with contextlib.suppress(KeyError):
+            self.badge = {"ann": "gold"}[user]
+        self.tokens = 0
+
+    def in_a_helper(self, user: str) -> None:
+        other = SimpleNamespace()
+        other.badge = None
+        self.in_a_branch(user)
+
+    def in_both_branches(self, user: str) -> None:
+        if user == "ann":
+            self.badge = "gold"
+        else:
+            self.badge = "none"
+
+
+def deploy_badges(init: Callable[..., None], version: int = 1) -> None:
+    kv.entities(kv.durable(version=version)(type("Profile", (Badges,), {"__init__": init})), "chat", replace=True)
+
+
+@pytest.mark.parametrize(
+    "init", [Badges.in_a_branch, Badges.after_a_return, Badges.unless_it_raises, Badges.in_a_helper]
+)
+def test_an_attribute_that_only_some_entities_get_is_missing_in_the_others(init: Any, chat: Entities) -> None:
+    deploy_badges(init)
     put(chat, "ann", "bob")
-    kv.entities(kv.durable(type("Profile", (Profile,), {"__init__": init})), "chat", replace=True)
-    put(chat, "ann", "bob")
-    with pytest.raises(kv.errors.DurableActorError, match="only for some entities, pass migrate=False"):
+    for version in 1, 2:
+        deploy_badges(init, version)
+        assert chat.to_frame("badge").badge.dropna().to_dict() == {"ann": "gold"}
+    chat.delete("ann")
+    put(chat, "ann", "bob", "eve")
+    chat._route.classes.clear()
+    assert chat.to_frame("badge").badge.dropna().to_dict() == {"ann": "gold"}
+
+
+def test_a_new_attribute_that_each_branch_sets_raises(chat: Entities) -> None:
+    put(chat, "bob")
+    deploy_badges(Badges.in_both_branches)
+    with pytest.raises(kv.errors.DurableActorError, match="has not saved badge"):
         chat.to_frame("badge")
-    assert chat.to_frame("badge", migrate=False).badge.dropna().to_dict() == {"ann": "gold"}
 
 
 def test_a_migration_may_set_a_new_attribute_and_a_new_row_shows_it_without_the_class(chat: Entities) -> None:

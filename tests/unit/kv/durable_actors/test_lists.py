@@ -421,6 +421,17 @@ class TestLiveItems:
         release().run(lambda self: [each["parts"].append(number) for number, each in enumerate(self.items)])
         assert saved() == [{"parts": [0]}, {"parts": [1]}]
 
+    def test_a_read_of_items_that_were_shared_takes_the_quick_check(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        release().run(lambda self: self.items.extend({"parts": parts} for parts in [list[int]()] * 20))
+        actor = release()
+        with monkeypatch.context() as patch:
+            patch.delattr(items.ListItems, "count_references")  # which every other comparison of an item calls
+            assert actor.run(lambda self: sum(len(each["parts"]) for each in self.items)) == 0
+        actor.run(lambda self: [*self.items][3].update(parts=[]))  # the same bytes, but no longer a shared list
+        release().run(lambda self: [*self.items][3]["parts"].append(1))
+        with shared_part_is_rejected():
+            release().run(lambda self: [*self.items][4]["parts"].append(1))
+
     def test_a_holder_of_what_is_inside_a_shared_part(self) -> None:
         actor, held = release(), [list[int]()]
         actor.run(lambda self: self.items.extend([options] for options in [{"parts": held[0]}] * 2))

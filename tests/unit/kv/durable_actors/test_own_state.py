@@ -167,6 +167,61 @@ def test_a_transient_argument_is_suspected_of_what_is_read_from_it() -> None:
         notes(init, transient=("database",))({"user": "bob"})
 
 
+class Helpers(Lines):
+    URL = "https://example.com"
+
+    def set_up(self: Any) -> None:
+        self.name = self.user.title()
+
+    def title(self: Any) -> Any:
+        return self.user.title()
+
+    def connect(self, user: str) -> str:
+        self.name = user.title()
+        return user
+
+    def log_in(self: Any) -> None:
+        self.session = f"{self.URL}/{self.user}"
+
+    @property
+    def folder(self: Any) -> str:
+        return f"/home/{self.user}"
+
+
+SAVING_HELPERS = [
+    "self.set_up()",
+    "self.name = self.title()",
+    "self.name = self.folder",
+    "self.session = self.connect(user)",
+    "self.name = None; Helpers.set_up(self)",
+    "self.name = vars(self)['user']",
+    "self.log_in(); self.name = self.session",
+    "direct(self, user); self.name = self.user",
+    "set_up(self)",
+    "self.names = []; self.names.append(self.user)",
+]
+
+
+def with_a_transient_user(statement: str) -> Any:
+    names = globals() | {"set_up": Helpers.set_up}
+    exec("def init(self, user):\n self.user = user\n " + statement.replace("; ", "\n "), names)
+    return kv.durable(transient=("user", "session"))(type("Notes", (Helpers,), {"__init__": names["init"]}))
+
+
+@pytest.mark.parametrize("statement", SAVING_HELPERS)
+def test_a_transient_argument_that_a_helper_saves_tells_users_apart(statement: str) -> None:
+    with_a_transient_user(statement)("ann").add("PIN")
+    with pytest.raises(DurableActorError, match=r"whose name.* for user"):
+        with_a_transient_user(statement)("bob")
+    assert with_a_transient_user(statement)("ann").add("tea") == ["PIN", "tea"]
+
+
+def test_a_helper_that_passes_an_argument_only_to_a_transient_attribute_saves_nothing() -> None:
+    cls = with_a_transient_user("self.id = uuid.uuid4(); self.log_in()")
+    cls("old token").add("a")
+    assert cls("new token").add("b") == ["a", "b"]
+
+
 def test_a_transient_argument_is_not_hashed_and_a_missing_one_gets_the_usual_error() -> None:
     class Model:
         def __reduce_ex__(self, _: Any) -> Any:

@@ -15,7 +15,6 @@ import numpy as np
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.state.changes.class_attributes import ITEMS_MAX
 from raft_actors.kv.errors import TypeMismatch
 from tests.support.kv.durable import DurableRig, Exited, answer_lost, die, full, on_a_loop
 from tests.support.kv.waiters import LONG_S
@@ -44,10 +43,9 @@ def durable(members: dict[str, Any] | None = None, **options: Any) -> Any:
 CONTAINERS = {
     "list": ([], lambda done: done.append(1)),
     "large list": (list(range(5000)), lambda done: done.pop()),
-    "list beyond the bound": ([0] * (ITEMS_MAX + 1), lambda done: done.pop()),
-    "large dict": (dict.fromkeys(range(5000)), lambda done: done.update({3: 1})),
-    "many lists": ([[] for _ in range(500)], lambda done: done[-1].append(1)),
-    "histogram": ([0] * 20_000, lambda done: done.__setitem__(3, 1)),
+    "large dict": (dict.fromkeys(range(10_001)), lambda done: done.update({3: 1})),
+    "many lists": ([[] for _ in range(1500)], lambda done: done[-1].append(1)),
+    "histogram": ([0] * 100_001, lambda done: done.__setitem__(3, 1)),
     "set": ({1}, lambda done: done.add(2)),
     "counter": (Counter(a=1), lambda done: done.update("a")),
     "renamed key": ({"a": None}, lambda done: done.update(b=done.pop("a"))),
@@ -87,11 +85,9 @@ class TestClassAttributes:
             cls.done.append(number)
             assert teams.run(lambda self: (len(self.cache), self.done)) == (number + 1, cls.done)
 
-    @pytest.mark.parametrize("words", [[0] * (ITEMS_MAX + 1), dict.fromkeys(range(10_001))], ids=["list", "dict"])
-    def test_a_container_beyond_the_bound_is_named_at_the_start(
-        self, words: Any, caplog: pytest.LogCaptureFixture
-    ) -> None:
-        durable({"words": words, "codes": set(range(9000))}, transient=("words",))()
+    @pytest.mark.parametrize("words", [[0] * 40_000, dict.fromkeys(range(10_000))], ids=["list", "dict"])
+    def test_a_large_container_is_named_at_the_start(self, words: Any, caplog: pytest.LogCaptureFixture) -> None:
+        durable({"words": words, "codes": set(range(2000))}, transient=("words",))()
         assert "is large" not in caplog.text
         teams = durable({"words": words, "zones": [0]})()
         assert caplog.text.count("is large") == caplog.text.count("Teams.words is large") == 1
@@ -197,6 +193,9 @@ def test_an_entity_only_warns_of_its_class(caplog: pytest.LogCaptureFixture) -> 
     teams = kv.entities(durable({"done": [0] * 5000, "finish": finish}), "teams", hosts=1)
     assert [teams[name].finish.remote().result(LONG_S) for name in "ab"] == [1, 2]
     assert caplog.text.count("Teams.done has changed") == 1
+    large = kv.entities(durable({"done": [0] * 40_000, "finish": finish}), "large", hosts=1)
+    assert large["a"].finish.remote().result(LONG_S) == 1
+    assert "Entities do not notice a change" in caplog.text
 
 
 def found(part: Any = None, *, table: str = "users") -> Any:
