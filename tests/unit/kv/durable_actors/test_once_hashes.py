@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 from types import SimpleNamespace
 from typing import Any
 
@@ -219,3 +220,24 @@ def test_a_damaged_page_is_reported(store: kv.Client) -> None:
     unreserved(store).put(pages(store)[0], "text")
     with pytest.raises(kv.errors.ValueUnreadable, match="records"):
         till()().count()
+
+
+def test_an_entity_that_is_deleted_during_a_call_leaves_no_hash(kv_store: kv.Client) -> None:
+    def pay_and_wait(self: Till) -> None:
+        self.pay(5)
+        began.set()
+        may_end.wait(LONG_S)
+
+    began, may_end = threading.Event(), threading.Event()
+    cls = kv.durable(keep_calls=2, keep_after_start_s=0)(type("Till", (Till,), {"pay_and_wait": pay_and_wait}))
+    tills = kv.entities(cls, "tills", hosts=1)
+    for payment in range(5):
+        tills["ann"].pay.remote(payment).result(LONG_S)
+    waiting = tills["ann"].pay_and_wait.remote()
+    assert began.wait(LONG_S)
+    assert pages(kv_store)
+    tills.delete("ann")
+    may_end.set()
+    with pytest.raises(kv.Interrupted, match="was deleted"):
+        waiting.result(LONG_S)
+    assert (pages(kv_store), tills.map("pay", ["ann"] * 2, [0, 5])) == ([], [1, 2])
