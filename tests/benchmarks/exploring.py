@@ -19,6 +19,7 @@ from unittest import mock
 
 import raft_actors
 from raft_actors import Counterexample, TimeLimitReached, kv
+from raft_actors.kv.recipes import wait_queue
 from raft_actors.simulation.explore import schedule, search, shrinking
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import Outline, first_run
@@ -188,7 +189,8 @@ def _deadlock_figures() -> Iterator[Figure]:
     assert failure is not None
     assert isinstance(failure.__cause__, TimeLimitReached)
     began_s = time.process_time()
-    with suppress(TimeLimitReached), raft_actors.simulate() as sim:
+    silenced = mock.patch.object(wait_queue.log, "disabled", True)  # it would warn twice in each virtual minute
+    with silenced, suppress(TimeLimitReached), raft_actors.simulate() as sim:
         _deadlock(sim)
     hour_s = time.process_time() - began_s
     yield Figure(name="a deadlock: CPU time until the report", value=report_s, unit="s")

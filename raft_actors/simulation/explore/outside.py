@@ -7,6 +7,7 @@ run is traced, so that a debugger works in all others.
 from __future__ import annotations
 
 import inspect
+import os
 import sys
 import traceback
 from collections import Counter
@@ -51,7 +52,9 @@ class OutsideChanges:
 
     def __init__(self, outside: Mapping[int, object], scope: object) -> None:
         self._outside, self._files = outside, dict[str, object]()
-        self._stop_watching, self._is_stopped = files.watch(scope, self._add_file), False
+        self._stop_watching, self._is_stopped = files.watch(scope, self), False
+        self._ignored, self._created = set[str](), set[str]()
+        """Paths. All that appears in a folder which the run has created counts, even if no event has named it."""
         self.unreadable: type | None = None
         """The class of a part of the outside world whose changes cannot be seen."""
 
@@ -63,8 +66,6 @@ class OutsideChanges:
         self.state, self._steps = self._read(), Counter[object]()
         self._read_files()
         self.has_used_files = False
-        self._filling, self._filled = set[str](), set[str]()
-        """A file that was opened anew just before this turn. A kill can find it empty, so filling it is one change."""
         self._members = files.members_of(self._outside.values())
         self._line: Place | None = None
         self.places: list[Place | None] = []
@@ -77,10 +78,11 @@ class OutsideChanges:
             for frame, _ in reversed(list(traceback.walk_stack(inspect.currentframe()))):
                 frame.f_trace = self._trace(frame, "call", None)
 
-    def _add_file(self, path: str, is_filling: bool) -> None:
+    def add_file(self, path: str, counts: bool) -> None:
+        """Precedes each operation on the file."""
+        if not counts:
+            return self._ignored.add(path)
         self.has_used_files = True
-        if is_filling:
-            self._filling.add(path)
         if path not in self._files:
             self._files[path] = files.state_of(path)
         self.follow()
@@ -103,17 +105,23 @@ class OutsideChanges:
     def check(self) -> None:
         """Must also follow each turn, whose last line may have made a change before it waits."""
         state, changed = self._read(), self._read_files()
-        if state != self.state or changed - self._filled:
+        if state != self.state or changed:
             self.state = state
             self.places.append(self._line)
-        self._filled |= changed & self._filling
-        self.has_used_files |= bool(changed)
+        self.has_used_files |= changed
 
-    def _read_files(self) -> set[str]:
-        """Returns the paths of those that have changed."""
-        changed = {path: now for path, old in list(self._files.items()) if (now := files.state_of(path)) != old}
-        self._files |= changed
-        return set(changed)
+    def _read_files(self) -> bool:
+        """Returns whether any has changed."""
+        before = dict(self._files)
+        for path in (paths := list(before)):
+            self._files[path] = state = files.state_of(path)
+            if before.get(path, False) is False:
+                self._created.add(path)
+            with suppress(OSError):
+                for each in os.scandir(path) if state is True and path in self._created else ():
+                    if each.path not in before and each.path not in self._ignored and not each.is_symlink():
+                        paths.append(each.path)
+        return self._files != before
 
     def _read(self) -> object:
         if not self._outside:

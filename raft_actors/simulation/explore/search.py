@@ -84,7 +84,8 @@ def explore(
         What was tried without finding a failure, which is no proof that there is none: the number of "runs", of
         "crash_points" and of "crash_points_tried", and in "faults" how many of each kind took effect. If all crash
         points were tried, no single crash at a call breaks the first run's order of events. That excludes the tasks in
-        "drivers_never_killed": plain functions that use Ray. Pass `ray.remote(main)` to have them killed too.
+        "drivers_never_killed": plain functions that use Ray. Pass `ray.remote(main)` to have them killed too. It
+        also excludes a crash within one call of a C library, and such a library's files outside the run's new folders.
 
     Raises:
         Counterexample: A run has failed. The message has the remaining faults, the calls to the store around them, and
@@ -192,7 +193,7 @@ def _counterexample(
     best, calm, story, frame = found, first.trial, "", None
     show(f"repeating: run {number} has failed")
     try:
-        with _members_silenced():
+        with _logs_silenced():
             # State that an earlier run has left behind would repeat the failure, but also change the first run.
             # If the first run itself has failed, the recorded run below is the only check that it needs.
             repeats = found is first or (_is_same(found, found.trial.run()) and _is_same(first, calm.run()))
@@ -234,9 +235,9 @@ def _is_same(one: TrialResult, other: TrialResult) -> bool:
 
 
 @contextmanager
-def _members_silenced() -> Iterator[None]:
-    """A member logs the error of its state machine. Shrinking would repeat that traceback a hundred times."""
-    logger = logging.getLogger("raft_actors.application")
+def _logs_silenced() -> Iterator[None]:
+    """Shrinking would repeat a failure's logs a hundred times, such as a member's traceback or a long wait."""
+    logger = logging.getLogger("raft_actors")
     level = logger.level
     logger.setLevel(logging.CRITICAL)
     try:

@@ -14,25 +14,30 @@ import os
 import stat
 import sys
 import tempfile
+import threading
 import time
 import traceback
 import zlib
-from collections.abc import Callable, Collection, Iterator
+from collections import Counter
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from types import CodeType, FrameType
 from typing import Any, Final
 
-from raft_actors.kv import cpython
-from raft_actors.simulation.tasks.variables import FUNCTION_ATTRIBUTES, LOCKS
+from raft_actors.simulation.tasks.variables import FUNCTION_ATTRIBUTES
 from raft_actors.simulation.threads import this_thread
 
 PATH_COUNTS: Final = {
     **dict.fromkeys(("open", "os.remove", "os.truncate", "os.mkdir", "os.rmdir", "shutil.rmtree"), 1),
     **dict.fromkeys(("os.rename", "os.link", "os.symlink"), 2),
     "sqlite3.connect": 1,
-    "fcntl.flock": 0,
 }
-"""The events that may change or lock a file, and how many of their first arguments are paths."""
+"""The events that may change a file, and how many of their first arguments are paths."""
+WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT
+LOCK_CALLS: Final = {"acquire": 1, "__enter__": 1, "release": -1, "__exit__": -1, "flock": 1, "lockf": 1}
+"""How each changes the count of held locks. The end of a file's lock cannot be seen."""
+SIGNALLERS: Final = ("raft_actors.", "concurrent.futures.")
+"""Like `Condition.wait`, these acquire a lock to wait for another thread, and do not release it."""
 STEP_S: Final = 1e-5
 """A wait that only lets a kill land."""
 READ_BYTES_MAX: Final = 2**20
@@ -40,15 +45,12 @@ READ_BYTES_MAX: Final = 2**20
 TICK_NS: Final = 50_000_000
 """Two changes that are closer than this may get the same time of modification."""
 
-Listener = Callable[[str, bool], object]
-_listeners: Final[dict[object, Listener]] = {}
+_THREADING: Final = vars(threading)
+_listeners: Final[dict[object, Any]] = {}
 
 
-def watch(scope: object, listener: Listener) -> Callable[[], object]:
-    """Watches the threads whose `note_misuse` is `scope`. Returns a function that ends this.
-
-    `listener` gets each path before its operation, and once more with True when a task is about to fill a new file.
-    """
+def watch(scope: object, listener: Any) -> Callable[[], object]:
+    """Reports to an `OutsideChanges` on the threads whose `note_misuse` is `scope`. Returns what ends this."""
     install_hook()
     _listeners[scope] = listener
     return functools.partial(_listeners.pop, scope)
@@ -92,61 +94,80 @@ def install_hook() -> None:
 
 
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:
-    if event in PATH_COUNTS and this_thread.note_misuse is not None:
-        flags = arguments[2] if event == "open" else os.O_WRONLY
-        if flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT) and _is_the_programs_own():
-            _note(event, arguments[: PATH_COUNTS[event]], is_new=bool(flags & (os.O_TRUNC | os.O_EXCL)))
+    if event in PATH_COUNTS and this_thread.note_misuse and (event != "open" or arguments[2] & WRITING):
+        _note(event, arguments[: PATH_COUNTS[event]])
 
 
-def _note(event: str, arguments: tuple[Any, ...], *, is_new: bool) -> None:
+def _note(event: str, arguments: tuple[Any, ...]) -> None:
     names = [os.fsdecode(each) for each in arguments if isinstance(each, str | bytes | os.PathLike)]
+    counts = {"": (is_own := _is_the_programs_own())}
     if event == "sqlite3.connect":  # it takes a URI too, and may commit to a second file
-        names = [name.removeprefix("file:").partition("?")[0] + end for name in names for end in ("", "-wal")]
-    paths, task, profiler = list(map(os.path.abspath, names)), this_thread.task, sys.getprofile()
-
-    def notify_listener(*, is_filling: bool) -> None:
-        if listener := _listeners.get(this_thread.note_misuse):
-            for path in paths:
-                listener(path, is_filling)
-
-    def after(_: FrameType, step: str, value: Any) -> None:
-        if isinstance(value, io.IOBase) or (step.startswith("c_") and value.__name__ in ("open", "__enter__")):
-            return  # until a `with` block owns the file, nothing would close it for a killed task
-        sys.setprofile(profiler)
-        if _may_wait(task):
-            task.wait_until(None, STEP_S)
-            notify_listener(is_filling=is_new)
-
-    if task is not None and event == "fcntl.flock":
-        task.has_locked_file = True
-    if paths and task is not None and _may_wait(task):
-        task.wait_until(None, STEP_S)
-        sys.setprofile(after)  # no event follows the operation, but the next call or return does
-    notify_listener(is_filling=False)
+        names = [name.removeprefix("file:").partition("?")[0] for name in names]
+        counts |= {"-wal": is_own, "-journal": False, "-shm": False}
+    if names and is_own and isinstance(waits := sys.getprofile(), FileWaits):
+        waits.before_operation(os.path.abspath(names[0]) if event == "open" else "")
+    if listener := _listeners.get(this_thread.note_misuse):
+        for name, end in itertools.product(names, counts):
+            listener.add_file(os.path.abspath(name + end), counts[end])
 
 
-def _may_wait(task: Any) -> bool:
-    """Not under a real lock that tasks share: the next one to take it would block the simulation forever."""
-    if task.ray.batch_writes or not task.is_alive or task.has_locked_file:
-        return False
-    members = members_of(task.ray.outside.values())
-    things = (*task.ray.variables.locks, *task.ray.outside.values(), *members, *_in_reach())
-    is_locked = any(each.locked() for each in things if type(each) in LOCKS)
-    return not is_locked and not is_in_method(inspect.currentframe(), members)
+class FileWaits:
+    """The profile function of a task's thread. It sees each call, and so each lock that the task takes.
+
+    The task never waits while it holds one, since the next task to take that lock would block the simulation forever.
+    """
+
+    def __init__(self, task: Any) -> None:
+        self._task, self._locks = task, Counter[Any]()
+        self._is_in_operation = self._is_waiting = False
+        self._path, self._size, self._turn_us = "", 0, 0
+        """The file that the task has just opened. Each change of its size is an operation, until the task waits."""
+
+    def before_operation(self, opened_path: str) -> None:
+        self._wait()
+        self._path, self._is_in_operation = opened_path, True
+
+    def __call__(self, frame: FrameType, step: str, value: Any) -> None:
+        if step == "c_return" and value.__name__ in LOCK_CALLS:
+            self._count(value.__name__, value.__self__, frame)
+        # A semaphore's methods are written in Python.
+        elif step == "return" and frame.f_globals is _THREADING and frame.f_code.co_name in ("acquire", "release"):
+            self._count(frame.f_code.co_name, None if value is False else frame.f_locals["self"], frame.f_back)
+        if self._is_in_operation:  # no event follows the operation, but the next call or return does
+            if isinstance(value, io.IOBase) or (step.startswith("c_") and value.__name__ in ("open", "__enter__")):
+                return  # until a `with` block owns the file, nothing would close it for a killed task
+            self._is_in_operation = False
+            self._wait()
+        elif self._path and step.endswith("return") and self._task.now_us == self._turn_us:
+            has_grown = _size_of(self._path) != self._size
+            if has_grown and not self._holds_lock() and _is_the_programs_own():
+                self._wait()
+
+    def _count(self, name: str, lock: object, caller: Any) -> None:
+        is_signal = _module_of(caller).startswith(SIGNALLERS) or caller.f_code.co_qualname == "Condition.wait"
+        if not is_signal and (hasattr(lock, "acquire") or inspect.ismodule(lock)):
+            self._locks += {lock: LOCK_CALLS[name]}
+
+    def _holds_lock(self) -> bool:
+        """A count is too high after a call that has failed to get the lock."""
+        return any(not hasattr(each, "locked") or each.locked() for each in self._locks)
+
+    def _wait(self) -> None:
+        members = members_of(self._task.ray.outside.values())
+        if self._task.is_alive and not self._is_waiting and not is_in_method(inspect.currentframe(), members):
+            if not self._holds_lock():
+                self._is_waiting = True  # the events during this wait are not profiled, so their locks are unknown
+                self._task.wait_until(None, STEP_S)
+                self._is_waiting = False
+            elif listener := _listeners.get(this_thread.note_misuse):
+                listener.check()  # otherwise a line that empties a file and fills it would count as one change
+        self._size, self._turn_us = _size_of(self._path), self._task.now_us
 
 
-def _in_reach() -> list[Any]:
-    """Returns the variables of the running functions, and their attributes. A library keeps its own lock there."""
-    scopes = {id(scope): scope for frame in _programs_frames() for scope in (frame.f_locals, frame.f_globals)}
-    variables = [each for scope in scopes.values() for each in list(scope.values())]
-    owners = [each for each in variables if type(each) not in (list, tuple, dict, set)]  # those may be large
-    return variables + cpython.attribute_values(*owners, *map(type, owners))
-
-
-def _programs_frames() -> Iterator[FrameType]:
-    """The frames of this thread, from the one that has caused the event to the nearest of ours or Ray's."""
-    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_globals is not globals())
-    return itertools.takewhile(lambda frame: not _module_of(frame).startswith(("raft_actors.", "ray.")), frames)
+def _size_of(path: str) -> int:
+    with suppress(OSError):
+        return os.stat(path).st_size
+    return 0
 
 
 def _module_of(frame: FrameType) -> str:
@@ -155,5 +176,7 @@ def _module_of(frame: FrameType) -> str:
 
 def _is_the_programs_own() -> bool:
     """False for the files of an import or of logging, and for ours and Ray's."""
-    packages = {_module_of(frame).partition(".")[0] for frame in _programs_frames()}
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_globals is not globals())
+    modules = itertools.takewhile(lambda name: not name.startswith(("raft_actors.", "ray.")), map(_module_of, frames))
+    packages = {name.partition(".")[0] for name in modules}
     return bool(packages - sys.stdlib_module_names) and packages.isdisjoint(("importlib", "logging"))

@@ -13,7 +13,6 @@ import inspect
 import itertools
 import pickle
 import sys
-import threading
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from hashlib import sha256
@@ -37,7 +36,6 @@ CHANGED: Final = (
 FUNCTION_ATTRIBUTES: Final = ("__func__", "fget", "fset")
 """Where a static method, a class method and a property keep their functions."""
 CLOSURE: Final = "a variable in the closure or the partial of the task {!r}"
-LOCKS: Final = (threading.Lock, type(threading.RLock()))
 CACHE: Final[Any] = type(functools.cache(len))
 
 
@@ -61,8 +59,6 @@ class Variables(pickle.Pickler):
         """Whether a check separates the turns of any two of them. It is slow, but no task is suspected for another."""
         self.caches: dict[tuple[Any, str], Any] = {}
         """By module or class, and name."""
-        self.locks: set[Any] = set()
-        """The real locks among the variables. All processes share them."""
         self.is_check_due = False
         """Set for a new task, and by a kill: the next process might undo a change that the killed one has left."""
 
@@ -147,8 +143,6 @@ class Variables(pickle.Pickler):
         if issubclass(kind, getattr(sys.modules.get("sqlite3"), "Connection", ())):  # it cannot be pickled
             with suppress(Exception):  # it may be closed
                 return [id(thing), thing.total_changes]
-        if kind in LOCKS:
-            self.locks.add(thing)
         is_container = issubclass(kind, Collection) and package not in ("ray", "raft_actors")
         if is_container or package in sys.stdlib_module_names or is_users(kind):
             with suppress(Exception):

@@ -10,6 +10,7 @@ import importlib
 import io
 import itertools
 import logging
+import multiprocessing
 import queue
 import re
 import sqlite3
@@ -17,14 +18,18 @@ import sys
 import tempfile
 import threading
 import time
+import zipfile
 from abc import ABC
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+import numpy as np
+import pyarrow as pa
 import pytest
 import ray
 
@@ -355,8 +360,50 @@ def under_a_file_lock(path: str, book: Book) -> None:
 
 
 def under_a_librarys_lock(path: str, _: Book) -> None:
-    with threading._shared_by_a_library:  # explore follows no variable of such a module
-        append(path, "payment, receipt")
+    with threading._registry["locks"][0]:  # explore follows no variable of such a module
+        Path(path).write_text("payment, receipt")
+
+
+def opened_before_a_lock(path: str, _: Book) -> None:
+    with open(path, "ab", buffering=0) as file, LOCK:
+        file.write(b"payment")
+        file.write(b"receipt")
+
+
+def after_locks(path: str, book: Book) -> None:
+    """These take locks, or fail to, and leave some locked as signals."""
+    semaphore = threading.BoundedSemaphore()
+    with LOCK, semaphore, ThreadPoolExecutor(1) as pool:
+        assert not LOCK.acquire(blocking=False)
+        threading.Event().wait(1e-6)
+        for _ in range(3):
+            pool.submit(int).result()
+    without_waits(path, book)
+
+
+def with_arrow(path: str, line: str) -> None:
+    with pa.OSFile(path, "ab") as file:  # it causes no audit event
+        time.sleep(0)
+        file.write(line.encode())
+
+
+def with_numpy(path: str, line: str) -> None:
+    np.frombuffer((text_of(path) + line).encode(), "u1").tofile(path)
+
+
+def in_a_transaction(path: str, _: Book) -> None:
+    with closing(sqlite3.connect(path)) as database:
+        database.execute("BEGIN")
+        database.execute("CREATE TABLE IF NOT EXISTS ledger (line)")
+        database.execute("INSERT INTO ledger VALUES ('payment, receipt')")
+        database.commit()
+
+
+def as_an_archive(path: str, _: Book) -> None:
+    with open(f"{path}.new", "wb") as file, zipfile.ZipFile(file, "w") as archive:  # it has a lock of its own
+        archive.writestr("first", "payment")
+        archive.writestr("second", "receipt")
+    Path(f"{path}.new").replace(path)
 
 
 def in_a_scratch_folder(path: str, _: Book) -> None:
@@ -370,7 +417,12 @@ def in_a_scratch_folder(path: str, _: Book) -> None:
 class TestFiles:
     @pytest.mark.parametrize(
         "work",
-        [without_waits, functools.partial(in_two_steps, insert), in_a_method, kept_open],
+        [
+            after_locks,
+            in_a_method,
+            kept_open,
+            *(functools.partial(in_two_steps, each) for each in (insert, with_arrow, with_numpy)),
+        ],
     )
     def test_a_kill_follows_each_change_and_the_code_repeats_it(self, work: Any, tmp_path: Path) -> None:
         with pytest.raises(Counterexample, match="paid twice") as raised:
@@ -386,23 +438,40 @@ class TestFiles:
         with pytest.raises(Counterexample, match="the file is empty"):
             explore(paying(tmp_path, work), members=1, runs=4)
 
-    @pytest.mark.parametrize("work", [functools.partial(kept_open, wait=lambda: None), under_a_lock, under_a_file_lock])
+    def test_a_kill_finds_a_new_file_half_written(self, tmp_path: Path) -> None:
+        def work(path: str, _: Book) -> None:
+            assert not text_of(path), "the file is half written"
+            with open(path, "w") as file:
+                print("payment", file=file, flush=True)
+                print("receipt", file=file)
+
+        with pytest.raises(Counterexample, match="the file is half written"):
+            explore(paying(tmp_path, work), members=1, runs=8)
+
+    @pytest.mark.parametrize("work", [under_a_lock, opened_before_a_lock, under_a_file_lock])
     def test_a_change_that_no_kill_could_follow_is_rejected(self, work: Any, tmp_path: Path) -> None:
         with pytest.raises(ConfigError, match=r"test_false_passes\.py.*time\.sleep\(0\)"):
             explore(paying(tmp_path, work), members=1, runs=1)
 
     @pytest.mark.parametrize(
         "work",
-        [lambda path, book: book.add(path, "payment, receipt"), in_a_scratch_folder, under_a_lock_in_a_method],
+        [
+            lambda path, book: book.add(path, "payment, receipt"),
+            in_a_scratch_folder,
+            under_a_lock_in_a_method,
+            in_a_transaction,
+            as_an_archive,
+        ],
     )
     def test_a_correct_program_passes_unchanged(self, work: Any, tmp_path: Path) -> None:
-        result = explore(paying(tmp_path, work), members=1, runs=12)
+        result = explore(paying(tmp_path, work), members=1, runs=20)
         assert result["crash_points_tried"] == result["crash_points"] > 0
 
-    def test_no_task_is_killed_while_it_holds_a_librarys_lock(self, tmp_path: Path) -> None:
+    @pytest.mark.parametrize("kind", [threading.Lock, threading.Condition, threading.Semaphore, multiprocessing.Lock])
+    def test_no_task_is_killed_while_it_holds_a_librarys_lock(self, kind: Any, tmp_path: Path) -> None:
         """The restarted task would wait for that lock forever."""
         with (
-            mock.patch.object(threading, "_shared_by_a_library", threading.Lock(), create=True),
+            mock.patch.object(threading, "_registry", {"locks": [kind()]}, create=True),
             pytest.raises(ConfigError, match="or hold a lock"),
         ):
             explore(paying(tmp_path, under_a_librarys_lock), members=1, runs=12)
@@ -419,9 +488,9 @@ class TestFiles:
         monkeypatch.syspath_prepend(tmp_path)
         monkeypatch.setattr(sys, "dont_write_bytecode", False)
 
-        def work(*_: object) -> None:
+        def work(path: str, _: Book) -> None:
             del sys.modules[importlib.import_module("imported_late").__name__]
-            with closing(logging.FileHandler(tmp_path / "log")) as handler:
+            with closing(logging.FileHandler(f"{path}.log")) as handler:
                 for _line in range(2):
                     handler.handle(logging.makeLogRecord({}))
                     print("working", flush=True)
@@ -446,6 +515,16 @@ def test_a_search_leaves_no_code_instrumented(is_left_waiting: bool, tmp_path: P
     before = is_instrumented()
     explore(scenario, members=1, runs=1)
     assert is_instrumented() == before
+
+
+def test_the_repetitions_of_a_failure_log_no_long_wait_again(caplog: pytest.LogCaptureFixture) -> None:
+    def scenario(sim: Sim) -> None:
+        with sim.connect().lock("gpu", ttl_s=600):
+            sim.connect().lock("gpu", ttl_s=600).acquire()
+
+    with pytest.raises(Counterexample, match="TimeLimitReached"):
+        explore(scenario, members=1, time_limit_s=70)
+    assert caplog.text.count("has kept a caller waiting") == 1
 
 
 def test_a_database_in_a_closure_is_rejected() -> None:
