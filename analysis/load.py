@@ -24,6 +24,7 @@ from raft_actors.analysis.frame_builder import FrameBuilder
 from raft_actors.analysis.meta import DAMAGED, read_meta
 from raft_actors.analysis.parquet import read_parquet, write_parquet
 from raft_actors.analysis.run import Run
+from raft_actors.analysis.run_uid import add_run_uid
 from raft_actors.analysis.stats.faults import add_fault_columns
 from raft_actors.common.checks import checked
 from raft_actors.errors import ConfigError, RunError
@@ -81,7 +82,10 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
     """
     directory = Path(path)
     meta = read_meta(directory)
-    return _run_of(directory, meta, *_load_frames(directory, meta, ops))
+    run = _run_of(directory, meta, *_load_frames(directory, meta, ops))
+    frames = [getattr(run, name) for name in FRAMES]
+    add_run_uid(frames, meta, [getattr(run, name)[frame.clock] for name, frame in FRAMES.items()])
+    return run
 
 
 def _load_frames(
@@ -187,7 +191,8 @@ def frame_from_rows(name: str, rows: Iterable[Row], *, utc_start_ns: int = 0) ->
     Args:
         name: The frame's name, such as "ops".
         rows: The rows, as `record` takes them.
-        utc_start_ns: The start of the run in UTC, ns since 1970, for the column `time`.
+        utc_start_ns: The start of the run in UTC, ns since 1970, for the column `time`. Frames with the same start get
+            the same `run_uid`, and so count as one run.
 
     Raises:
         RunError: A row does not fit the schema.
@@ -205,7 +210,9 @@ def frame_from_rows(name: str, rows: Iterable[Row], *, utc_start_ns: int = 0) ->
         raise
     builder = FrameBuilder(frame)
     builder.add(columns)
-    return builder.build(utc_start_ns)
+    built = builder.build(utc_start_ns)
+    add_run_uid([built], {"utc_start_ns": int(utc_start_ns)})
+    return built
 
 
 # -- files --------------------------------------------------------------------------------------------------------

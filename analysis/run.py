@@ -45,7 +45,8 @@ REPR_VALUES_MAX: Final = 6
 class Run:
     """A recorded run: one dataframe for each kind of row, and the run's metadata.
 
-    Every frame has the columns and dtypes of the schema, even if it is empty.
+    Every frame has the columns and dtypes of the schema, even if it is empty. Its column `run_uid` identifies the run,
+    so that the statistics can tell apart runs that pandas has joined.
 
     Each frame is sorted by its own time column (ops by `t_invoke`), regardless of the order of writing, and indexed 0
     to n - 1, so `rolling`, `diff`, `shift` and line plots work directly.

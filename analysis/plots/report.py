@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import html
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -234,7 +235,9 @@ def _causes(run: Run) -> tuple[str, str]:
     if len(spans := slowest_spans(run).drop(columns="why")):
         parts += [
             table(
-                "Spans", _by_op(program_spans(run))[["op", "count", "failed_share", *QUANTILES, *BOUNDS]], SPANS_NOTE
+                "Spans",
+                _by_op(run, program_spans(run))[["op", "count", "failed_share", *QUANTILES, *BOUNDS]],
+                SPANS_NOTE,
             ),
             picture("", plot_breakdown(run, frame="spans").figure, alt="What the spans are made of"),
             table("The slowest spans", spans, " ".join(meanings(spans["cause"]))),
@@ -242,9 +245,9 @@ def _causes(run: Run) -> tuple[str, str]:
     return breakdown, "\n".join(parts)
 
 
-def _by_op(rows: pd.DataFrame) -> pd.DataFrame:
-    # The column `run` keeps `summary` from mistaking a damaged file's duplicate rows for a second run.
-    return summary(as_called(rows).assign(run=0))
+def _by_op(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
+    # As a frame, a damaged file's duplicate rows would be rejected.
+    return summary(replace(run, ops=as_called(rows)))
 
 
 def _by_fault(run: Run, title: str) -> str:
@@ -297,12 +300,12 @@ def _store(run: Run, timeline: str) -> Iterator[str]:
     yield table("Faults, and what each cost", faults, FAULTS_NOTE)
     yield table("Stalls", stalls(run), STALLS_NOTE)
     yield table("Snapshots", snapshots(run), SNAPSHOTS_NOTE)
-    yield table(f"Operations of {caller_name(run)}", _by_op(program_ops(run)), OPERATIONS_NOTE)
+    yield table(f"Operations of {caller_name(run)}", _by_op(run, program_ops(run)), OPERATIONS_NOTE)
     setup_ops = run.ops[run.ops["client"] == SETUP_CLIENT]
-    yield table("Operations that prepare the experiment or read the keys back", _by_op(setup_ops))
+    yield table("Operations that prepare the experiment or read the keys back", _by_op(run, setup_ops))
     due_ops = _from_invocation(run.ops[run.ops["t_intended"].notna()])
-    yield table("Operations with a due time, timed from their invocation instead", _by_op(due_ops))
-    yield table("Operations that load and save durable actors", _by_op(run.ops[of_actors]), OPERATIONS_NOTE)
+    yield table("Operations with a due time, timed from their invocation instead", _by_op(run, due_ops))
+    yield table("Operations that load and save durable actors", _by_op(run, run.ops[of_actors]), OPERATIONS_NOTE)
     yield table("Operations by phase", summary(run, "phase"), PHASES_NOTE) if len(faults) else ""
     if len(run.ops):
         yield picture("Latency by quantile", plot_percentiles(run).figure)

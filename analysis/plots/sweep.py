@@ -191,7 +191,8 @@ def _chosen_parameter(
     if not (choices := choices + tags):
         raise ConfigError(
             "pass a run whose operations met a fault with a numeric parameter, such as `drop` or `delay`, or a step "
-            "that `mark_step` has given one, or a span with a numeric tag"
+            "that `mark_step` has given one, or a span with a numeric tag. Join runs with `analysis.concat`, because "
+            "`pandas.concat` may lose the parameters"
         )
     varied = chain((_most_varied(each.sets) for each in runs), (name for name in keys if keys[name].nunique() > 1))
     only_choice = choices[0] if len(choices) == 1 else None

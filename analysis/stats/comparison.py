@@ -23,9 +23,10 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import pandas as pd
 
-from raft_actors.analysis.arguments import frame_of, mixes_runs, require_named_runs
+from raft_actors.analysis.arguments import frame_of
 from raft_actors.analysis.frames import selected
 from raft_actors.analysis.run import Run, with_cache
+from raft_actors.analysis.run_uid import has_several_runs, require_known_runs, run_columns
 from raft_actors.analysis.stats.confidence import (
     ERRORS,
     RUNS_MIN,
@@ -99,7 +100,7 @@ def compare(
 
     Raises:
         ConfigError: The data is neither a run nor a frame. Or `ops` does not have a column of `by`. Or a failure has
-            no value in that column.
+            no value in that column. Or a frame has neither `run_uid` nor `run`, or has the same run twice.
     """
     one, other = (with_cache(each) if isinstance(each, Run) else each for each in (one, other))
     are_sweeps = by is None and _are_sweeps(one, other)
@@ -133,7 +134,7 @@ def _are_sweeps(*sources: Run | pd.DataFrame) -> bool:
     for ops in (frame_of(source, "ops", "t_invoke") for source in sources):
         if "fault" not in ops:
             return False
-        busy = ops.filter(["run", "fault"]).assign(second=ops["t_invoke"] // 10**9).drop_duplicates()
+        busy = ops.filter([*run_columns(ops), "fault"]).assign(second=ops["t_invoke"] // 10**9).drop_duplicates()
         seconds = busy.groupby("fault").size().drop(NO_FAULT, errors="ignore")
         if len(seconds) < 2 or seconds.min() < SECONDS_MIN:
             return False
@@ -210,7 +211,7 @@ def _compare_failures(one: _Sample, other: _Sample, errors: float) -> str:
 def _samples(run: Run | pd.DataFrame, by: list[str], quantiles: Sequence[float]) -> dict[tuple[Any, ...], _Sample]:
     """Returns the sample of each group, by its values of `by`."""
     ops, _ = grouped_ops(run, by, "status", "latency_ms", "t_invoke")
-    require_named_runs(run, ops, by)
+    require_known_runs(run, ops, by)
     for name in by:
         if count := (ops[name].isna() & is_failure(ops)).sum():
             is_stored = name in frame_of(run, "ops")  # unlike a parameter of the faults
@@ -247,7 +248,7 @@ def _samples(run: Run | pd.DataFrame, by: list[str], quantiles: Sequence[float])
 def _outages(source: Run | pd.DataFrame) -> list[Outage]:
     """Operations show their outages only if they have the columns for that, and are those of a single run."""
     ops = source.ops if isinstance(source, Run) else source
-    if ops.empty or not {*OPS_COLUMNS} <= {*ops} or (ops is source and mixes_runs(ops)):
+    if ops.empty or not {*OPS_COLUMNS} <= {*ops} or (ops is source and has_several_runs(ops)):
         return []
     gaps = gaps_of_run(source) if isinstance(source, Run) else Gaps(ops, WRITE_OPS, int(end_of(ops).max()), 0)
     return gaps.outages

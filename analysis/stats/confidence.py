@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import pandas as pd
 
+from raft_actors.analysis.run_uid import run_numbers
 from raft_actors.analysis.stats.ranks import is_enough, rank
 
 ERRORS: Final = 0.05
@@ -72,7 +73,7 @@ class GroupedLatencies:
 
     def __init__(self, ops: pd.DataFrame, latencies: Any, groups: Any, group_count: int) -> None:
         begins = ops["t_invoke"].to_numpy("int64")
-        runs = ops["run"].array.factorize()[0] if "run" in ops else np.zeros(len(ops), "int8")
+        runs = run_numbers(ops)
         rows = np.flatnonzero(~np.isnan(latencies))
         if ((runs[1:] < runs[:-1]) | ((runs[1:] == runs[:-1]) & (begins[1:] < begins[:-1]))).any():
             rows = rows[np.lexsort((begins[rows], runs[rows]))]

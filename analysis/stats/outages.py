@@ -20,10 +20,11 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import pandas as pd
 
-from raft_actors.analysis.arguments import NANOSECONDS, clock_bound, frame_of, reject_several_runs, require_run
+from raft_actors.analysis.arguments import NANOSECONDS, clock_bound, frame_of, require_run
 from raft_actors.analysis.frame_builder import NodeNames
 from raft_actors.analysis.frames import detail, events_of, rows_with, typed_table
 from raft_actors.analysis.run import Run, cached, trimmed_until_ns, with_cache
+from raft_actors.analysis.run_uid import require_one_run
 from raft_actors.analysis.stats.disturbances import WARNING, warnings_of_gaps
 from raft_actors.analysis.stats.failures import is_answered, is_failure
 from raft_actors.analysis.stats.faults import aftermaths, fault_ends, first_starts_from
@@ -256,7 +257,7 @@ def leader_gaps(
             runs (`concat`).
         RunError: A `leader` event has no member or term.
     """
-    run = with_cache(ops) if isinstance(ops, Run) else None
+    given, run = (ops, events), with_cache(ops) if isinstance(ops, Run) else None
     is_whole_run = events is None and t_end is None and not clock_bound_ns
     if isinstance(ops, Run):
         t_end = ops.meta.get("t_end") if t_end is None else t_end
@@ -266,7 +267,7 @@ def leader_gaps(
     if run is not None and is_whole_run:
         gaps = gaps_of_run(run, frozenset(writes))
     else:
-        reject_several_runs(ops, events)
+        require_one_run(*given)
         gaps = Gaps(ops, writes, run_end(ops, events, t_end), clock_bound_ns)
     states = events[events["kind"] == "state"].sort_values("t_event", kind="stable")
     roles = events[events["kind"] == "role"].sort_values("t_event", kind="stable")

@@ -11,10 +11,11 @@ from typing import Any, Final
 import numpy as np
 import pandas as pd
 
-from raft_actors.analysis.arguments import NANOSECONDS, clock_bound, columns_of, frame_of, require_named_runs
+from raft_actors.analysis.arguments import NANOSECONDS, clock_bound, columns_of, frame_of
 from raft_actors.analysis.frame_builder import exportable
 from raft_actors.analysis.frames import detail, events_of, typed_table
 from raft_actors.analysis.run import Run
+from raft_actors.analysis.run_uid import require_known_runs, run_columns, run_numbers
 from raft_actors.analysis.stats.summary import quantiles_by, with_parameters
 from raft_actors.common.checks import checked
 
@@ -35,8 +36,8 @@ def elections(events: Run | pd.DataFrame, *, clock_bound_ns: int = 0) -> pd.Data
     null; `t_start`, ns since the start of the run, when the winner began to campaign, or the first candidate if none
     won. A campaign begins with its successful pre-vote. `campaign_ms`, from `t_start` until the winner led, or NaN;
     `pre_candidates`, the number of members that asked in a pre-vote whether they could win this term;
-    `failed_pre_votes`, the pre-votes during this term that made no candidate. With several runs (`concat`), each run
-    has its own rows, named in the column `run`.
+    `failed_pre_votes`, the pre-votes during this term that made no candidate. With several runs, each run has its
+    own rows, named in the column `run` or `run_uid`.
 
     Args:
         events: A run, or its `events`.
@@ -45,12 +46,12 @@ def elections(events: Run | pd.DataFrame, *, clock_bound_ns: int = 0) -> pd.Data
     """
     clock_bound_ns = clock_bound_ns or clock_bound(events, "events")
     source, events = events, frame_of(events, "events", "t_event", "member", "kind", "details")
-    require_named_runs(source, events)
+    require_known_runs(source, events)
     roles = events[events["kind"] == "role"]
     roles = roles.assign(role=detail(roles, "role"), term=detail(roles, "term").astype("Int64"))
     roles = roles.sort_values("t_event", kind="stable", ignore_index=True)
-    per_term = [*_run_column(events), "term"]
-    of_member = roles.groupby([*_run_column(events), "member"])
+    roles["run_number"], per_term = run_numbers(roles), ["run_number", "term"]
+    of_member = roles.groupby(["run_number", "member"])
     # A successful pre-vote is followed at once by the member's candidacy. A hand-over makes a candidate without one.
     has_pre_vote = of_member["role"].shift() == "pre_candidate"
     roles["began"] = of_member["t_event"].shift(fill_value=0).where(has_pre_vote, roles["t_event"])
@@ -68,7 +69,9 @@ def elections(events: Run | pd.DataFrame, *, clock_bound_ns: int = 0) -> pd.Data
     table["pre_candidates"] = asked["member"].nunique().reindex(table.index, fill_value=0)
     failed = pre_votes.groupby(per_term)["has_failed"].sum()
     table["failed_pre_votes"] = failed.reindex(table.index, fill_value=0)
-    return table.reset_index().astype(dict.fromkeys(("term", "t_start", "failed_pre_votes"), "int64"))
+    names = roles.drop_duplicates("run_number").set_index("run_number")[_run_names(events)]
+    table = names.join(table.reset_index("term"), how="inner").sort_values([*names, "term"], ignore_index=True)
+    return table.astype(dict.fromkeys(("term", "t_start", "failed_pre_votes"), "int64"))
 
 
 def replication_lag(samples: Run | pd.DataFrame) -> pd.DataFrame:
@@ -76,24 +79,23 @@ def replication_lag(samples: Run | pd.DataFrame) -> pd.DataFrame:
 
     That is the number of entries that some member knew to be committed by then, while the sampled member did not.
     Members answer milliseconds apart, and so the lag of a busy store is never quite 0. One clock, the recorder's,
-    stamps the samples of all machines. Several runs (`concat`) are treated separately, and named in the column `run`.
+    stamps the samples of all machines. Several runs are treated separately, and named in `run` or `run_uid`.
 
     Args:
         samples: A run, or its `samples`.
     """
     source, samples = samples, frame_of(samples, "samples", "t_sample", "time", "member", "commit_index")
-    require_named_runs(source, samples)
-    run_column = _run_column(samples)
+    require_known_runs(source, samples)
+    run_names = _run_names(samples)
     with_index = samples[samples["commit_index"].notna()].sort_values(
-        [*run_column, "t_sample", "member"], ignore_index=True
+        [*run_names, "t_sample", "member"], ignore_index=True
     )
     indexes = with_index["commit_index"].astype("int64").to_numpy()
     highest = indexes.copy()
-    rows_of_each_run = with_index.groupby(run_column).indices.values() if run_column else [np.arange(len(with_index))]
-    for rows in rows_of_each_run:
+    for rows in with_index.groupby(run_numbers(with_index)).indices.values():
         highest[rows] = _highest_index_known(with_index["t_sample"].to_numpy()[rows], indexes[rows])
     behind = pd.Series(highest - indexes, index=with_index.index, dtype="Int64")
-    return with_index[[*run_column, "time", "t_sample", "member"]].assign(behind_entries=behind)
+    return with_index[[*run_names, "time", "t_sample", "member"]].assign(behind_entries=behind)
 
 
 def _highest_index_known(times: Any, indexes: Any) -> Any:
@@ -103,9 +105,11 @@ def _highest_index_known(times: Any, indexes: Any) -> Any:
     return highest_so_far[last_of_round]
 
 
-def _run_column(frame: pd.DataFrame) -> list[str]:
-    """Returns `["run"]` if the frame joins several runs (`concat`), else `[]`. Grouping by it keeps the runs apart."""
-    return ["run"] if "run" in frame else []
+def _run_names(frame: pd.DataFrame) -> list[str]:
+    """Returns the columns that name the runs in a result: `run` if the frame has it, and the uid if that says more."""
+    names = frame.filter(["run"])
+    in_all, by_name = (len(pd.unique(run_numbers(each))) for each in (frame, names))
+    return run_columns(frame) if in_all > by_name else list(names.columns)
 
 
 @checked()

@@ -15,8 +15,9 @@ from typing import Any, Final
 import numpy as np
 import pandas as pd
 
-from raft_actors.analysis.arguments import frame_of, positive_time_span, require_named_runs
+from raft_actors.analysis.arguments import frame_of, positive_time_span
 from raft_actors.analysis.run import Run
+from raft_actors.analysis.run_uid import has_several_runs, require_known_runs, run_numbers
 from raft_actors.analysis.stats.failures import is_answered, is_failure, ranked_latencies
 from raft_actors.analysis.stats.gaps import Outage, end_of
 from raft_actors.analysis.stats.summary import group_names, grouped_ops, quantiles_by
@@ -31,8 +32,8 @@ def rate(ops: Run | pd.DataFrame, window: str = "1s", *, by: str | Sequence[str]
     """Returns the operations that ended per second: a row per window, by its end (UTC), a column per value of `by`.
 
     An operation that never returned is counted at its invocation. Empty windows show 0. The first and the last window
-    count only their time between the first invocation and the last return. Runs from `concat` that overlap in time,
-    as simulated ones do, give their mean.
+    count only their time between the first invocation and the last return. Joined runs that overlap in time, as
+    simulated ones do, give their mean.
 
     Args:
         ops: A run, or its `ops`.
@@ -40,17 +41,17 @@ def rate(ops: Run | pd.DataFrame, window: str = "1s", *, by: str | Sequence[str]
         by: The column or columns to group by. Of several, each combination gets a column, such as "put, ok".
 
     Raises:
-        ConfigError: The data is neither a run nor a frame. Or `ops` does not have a column of `by`. Or a group has
-            rows of several runs, and no column `run`.
+        ConfigError: The data is neither a run nor a frame. Or `ops` does not have a column of `by`. Or the frame has
+            neither `run_uid` nor `run`, or has the same run twice.
     """
     source, (ops, by) = ops, grouped_ops(ops, by, *TIMES)
-    require_named_runs(source, ops, by)
+    require_known_runs(source, ops, by)
     ended, edges, index = _regular_windows(ops, window)
     groups = ops.groupby(by, dropna=False)
     names = ops[by[0]] if len(by) == 1 else groups.ngroup().map(dict(enumerate(group_names(groups))))
     rates = rate_between(edges, ended, names)
     run_counts = rates * 0.0
-    for rows in ops.groupby("run").indices.values() if "run" in ops else ():
+    for rows in ops.groupby(run_numbers(ops)).indices.values() if has_several_runs(ops) else ():
         times = np.clip(edges, ops["time"].iloc[rows].min().value, ended[rows].max())
         run_counts += np.outer(np.diff(times) / np.maximum(np.diff(edges), 1), rates.columns.isin(names.iloc[rows]))
     return (rates / run_counts.clip(lower=1)).set_axis(index)

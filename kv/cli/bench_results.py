@@ -26,7 +26,7 @@ from raft_actors.kv.cli.options import Common, say
 
 REPORT: Final = "report.html"
 WORST_FIRST: Final = (Judgement.ILLEGAL, Judgement.UNKNOWN, Judgement.OK)
-PLOTTED: Final = ("op", "fault", "status", "t_invoke", "t_return", "latency_ms", "server", "term", "error")
+PLOTTED: Final = ("op", "fault", "status", "t_invoke", "t_return", "latency_ms", "server", "term", "error", "run_uid")
 """The columns of `ops` that the figure of a sweep needs."""
 
 step: Final = partial(demo_steps.step, command="benchmark")

@@ -24,7 +24,7 @@ def frame(latencies_ms: Any, seconds: float = 10, **columns: Any) -> pd.DataFram
     begun = np.linspace(0, seconds * S, len(latencies_ms), endpoint=False).astype("int64")
     status = np.where(np.isinf(latencies_ms), "unknown", "ok")
     times = {"t_invoke": begun, "t_return": pd.array(begun + 1, "Int64"), "latency_ms": np.minimum(latencies_ms, 1e6)}
-    return pd.DataFrame({"op": "put", "status": status, **times, **columns})
+    return pd.DataFrame({"run": 0, "op": "put", "status": status, **times, **columns})
 
 
 def scattered(count: int, seed: int = 0) -> Any:

@@ -74,7 +74,7 @@ class TestOverTime:
 
     def test_open_loop_latency_counts_from_the_scheduled_time(self) -> None:
         """Otherwise a client that a stall holds up would hide it (coordinated omission)."""
-        run = run_of([op(2, 5) | {"t_intended": S}, op(2, 5)])
+        run = run_of([op(2, 5) | {"t_intended": S}, op(2, 5, number=1)])
         assert run.ops["latency_ms"].tolist() == [1005, 5]
         assert analysis.summary(run.ops)["max_ms"].tolist() == [1005]
 

@@ -196,6 +196,7 @@ class TestTwoRuns:
 
 def test_a_summary_rejects_groups_that_are_named_like_one_of_its_measures() -> None:
     ops = pd.DataFrame([{"rate": 200, "status": "ok", "t_invoke": 0, "t_return": 1_000_000, "latency_ms": 1.0}])
+    ops["run"] = 0
     with pytest.raises(ConfigError, match=r"its own columns \['rate'\]: rename"):
         summary(ops, by="rate")
     assert summary(ops.rename(columns={"rate": "offered"}), by="offered")["offered"].tolist() == [200]

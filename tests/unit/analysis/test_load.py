@@ -70,6 +70,10 @@ def write(directory: Path, rows: dict[str, list[Row]] = ROWS) -> Path:
     return directory
 
 
+OF_START = ["time", "run_uid"]
+"""The columns that depend on when a run began."""
+
+
 def frames_of(run: Run) -> dict[str, pd.DataFrame]:
     return {name: getattr(run, name) for name in FRAMES}
 
@@ -80,6 +84,7 @@ def assert_dtypes(run: Run) -> None:
         assert list(loaded.columns) == [
             *frame.column_names,
             *(["fault"] if frame.name in ("ops", "spans", "rpcs") else []),
+            "run_uid",
         ]
         for column in frame.columns:
             expected = "string" if column.kind is ColumnType.DETAILS else column.kind.value
@@ -189,7 +194,7 @@ class TestOnlySomeColumns:
         assert not parquet or close_run(path)
         some, whole = load_run(path, ops=["key"]), load_run(path)
         always = ["t_intended", "t_invoke", "t_return", "latency_ms", "server", "term", "error", "consistency", "time"]
-        assert list(some.ops.columns) == ["client", "op", "key", "status", *always, "fault"]
+        assert list(some.ops.columns) == ["client", "op", "key", "status", *always, "fault", "run_uid"]
         assert some.ops.astype({"client": str}).equals(whole.ops[some.ops.columns].astype({"client": str}))
         assert some.meta == whole.meta
         assert "3 rows" in repr(some)
@@ -202,7 +207,7 @@ class TestOnlySomeColumns:
 def test_the_order_in_which_rows_were_written_changes_nothing(tmp_path: Path) -> None:
     rows = [ROWS["ops"][0] | {"t_invoke": at, "t_return": at + 9, "op_id": f"{at}"} for at in range(40)]
     runs = [load_run(write(tmp_path / name, {"ops": some})) for name, some in (("a", rows), ("b", rows[::-1]))]
-    one, other = (run.ops.drop(columns="time") for run in runs)
+    one, other = (run.ops.drop(columns=OF_START) for run in runs)
     assert one.equals(other)
 
 
@@ -228,10 +233,10 @@ class TestPieces:
             "found": False,
         }
         rows = [get, put, unknown, late, put | {"op_id": "last", "key": "7", "t_intended": 2**62 + 1, "latency_ms": 1}]
-        whole = frame_from_rows("ops", rows).drop(columns="time")
+        whole = frame_from_rows("ops", rows).drop(columns=OF_START)
         monkeypatch.setattr(frame_builder, "PIECE_ROWS", piece_rows)
         ops = load_run(self.written(tmp_path / "run", ([row] for row in rows))).ops
-        pd.testing.assert_frame_equal(ops.drop(columns=["time", "fault"]), whole)
+        pd.testing.assert_frame_equal(ops.drop(columns=[*OF_START, "fault"]), whole)
         assert list(ops["op_id"]) == ["1", "late", "last", "2", "3"]
         assert list(ops["key"].cat.categories) == ["7", "k", "é\n"]
         assert (list(ops["server"][:3]), ops["t_intended"][2]) == ([0, 0, 0], 2**62 + 1)
@@ -382,7 +387,7 @@ class TestParquetFiles:
         old, new = load_run(tmp_path / "old"), load_run(write(tmp_path / "new", ROWS | {"logs": [], "spans": []}))
         assert (old.meta["versions"]["raft_actors"], old.meta["complete"]) == ("2.3.0", True)
         for name, frame in frames_of(old).items():
-            pd.testing.assert_frame_equal(frame.drop(columns="time"), getattr(new, name).drop(columns="time"))
+            pd.testing.assert_frame_equal(frame.drop(columns=OF_START), getattr(new, name).drop(columns=OF_START))
 
 
 class TestWhatIsNoRunIsRejected:

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from io import StringIO
+from io import BytesIO, StringIO
 from typing import Any
 
 import pandas as pd
 import pytest
 from matplotlib.figure import Figure
 
-from raft_actors import ConfigError, analysis, simulate
+from raft_actors import ConfigError, RaftConfig, analysis, simulate
 from raft_actors.analysis import wording
 from raft_actors.analysis.answers import SEVERAL_OUTAGES, was_anything_slow
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.parts import slowest_operations
-from raft_actors.recording.schema import MACHINE, STALL
+from raft_actors.recording.schema import FRAMES, MACHINE, STALL
 from tests.support.analysis.runs import legend_of
 
 pytestmark = pytest.mark.cpu_only
@@ -63,7 +63,32 @@ class TestTags:
             analysis.plot_sweep(runs[1].spans, "tenant")
 
 
+def through_parquet(frame: pd.DataFrame) -> pd.DataFrame:
+    return pd.read_parquet(BytesIO(frame.to_parquet()))
+
+
 class TestJoinedRuns:
+    @pytest.mark.parametrize(
+        "join",
+        [
+            pd.concat,
+            lambda frames: pd.concat(frames, ignore_index=True).sort_values("time"),
+            lambda frames: pd.concat(frames, keys=["a", "b"], names=["run", None]),
+            lambda frames: pd.concat(frames).assign(run="both"),
+            lambda frames: pd.concat([frames[0].assign(run="one"), frames[1]]),
+            lambda frames: pd.concat(each.drop(columns="run_uid").assign(run=n) for n, each in enumerate(frames)),
+            lambda frames: pd.concat(frames).drop(columns=["op_id", "client", "time"]),
+            lambda frames: pd.concat(frames).merge(frames[0][["op", "run_uid"]].drop_duplicates(), on="op"),
+            lambda frames: pd.read_csv(StringIO(pd.concat(frames).to_csv())),
+            lambda frames: pd.concat(map(through_parquet, frames)),
+        ],
+        ids=["plain", "sorted", "keys", "one name", "half named", "named", "no ids", "merged", "csv", "parquet"],
+    )
+    def test_the_rate_is_that_of_one_run(self, runs: dict[int, Run], join: Callable[..., pd.DataFrame]) -> None:
+        alone = [analysis.summary(run, "status").iloc[0] for run in runs.values()]
+        joined = analysis.summary(join([run.ops for run in runs.values()]), "status")
+        assert joined["rate"].item() == pytest.approx(72 / sum(each["active_s"] for each in alone))
+
     @pytest.mark.parametrize(
         ("frame", "function"),
         [
@@ -75,20 +100,45 @@ class TestJoinedRuns:
             ("samples", analysis.replication_lag),
         ],
     )
-    def test_runs_without_names_are_rejected(
+    def test_each_function_separates_the_runs_or_gives_advice_that_works(
         self, runs: dict[int, Run], frame: str, function: Callable[..., Any]
     ) -> None:
-        one, other = (getattr(run, frame) for run in runs.values())
-        on_ray = other.assign(time=other["time"] + pd.Timedelta(1234567))
-        for second in (other, one, on_ray):
-            with pytest.raises(ConfigError, match=r"analysis\.concat"):
-                function(pd.concat([one, second], ignore_index=True).sort_values("time"))
+        one, other = sorted(runs.values(), key=lambda run: run.ops["run_uid"][0])
+        named = (getattr(run, frame).drop(columns="run_uid").assign(run=n) for n, run in enumerate((one, other)))
+        expected = function(pd.concat(named)).drop(columns="run", errors="ignore")
+        joined = pd.concat([getattr(one, frame), getattr(other, frame)])
+        pd.testing.assert_frame_equal(function(joined).drop(columns="run_uid", errors="ignore"), expected)
+        with pytest.raises(ConfigError, match=r"keep the column `run_uid`.*assign\(run="):
+            function(joined.drop(columns="run_uid"))
+        with pytest.raises(ConfigError, match=r"more than once.*analysis\.concat"):
+            function(pd.concat([joined, getattr(one, frame)]))
 
-    def test_both_pieces_of_advice_give_the_true_rate(self, runs: dict[int, Run]) -> None:
-        alone = analysis.summary(runs[1], "status")["rate"].item()
-        for joined in (analysis.concat(runs), pd.concat([run.ops.assign(run=seed) for seed, run in runs.items()])):
-            assert analysis.summary(joined, "status")["rate"].item() == pytest.approx(alone, rel=0.1)
-            assert analysis.rate(joined)["ok"].max() == pytest.approx(analysis.rate(runs[1])["ok"].max(), rel=0.4)
+    def test_concat_keeps_equal_runs_apart(self, runs: dict[int, Run]) -> None:
+        twice, once = analysis.concat({0: runs[1], 1: runs[1]}), runs[1].ops
+        assert analysis.summary(twice)["rate"].equals(analysis.summary(once)["rate"])
+        assert analysis.rate(twice).to_numpy() == pytest.approx(analysis.rate(once).to_numpy(), rel=0.01)
+
+    def test_a_run_without_a_name_keeps_its_elections(self, runs: dict[int, Run]) -> None:
+        found = analysis.elections(pd.concat([runs[1].events.assign(run="one"), runs[2].events]))
+        assert found["leader"].tolist() == [analysis.elections(run)["leader"].item() for run in runs.values()]
+
+    def test_what_needs_one_time_axis_says_how_to_select_a_run(self, runs: dict[int, Run]) -> None:
+        joined = pd.concat(run.ops for run in runs.values())
+        with pytest.raises(ConfigError, match=r"frame\.groupby\(\['run_uid'\]\)"):
+            analysis.phases(joined, runs[1].faults)
+        assert [len(analysis.phases(ops, runs[1].faults)) for _, ops in joined.groupby(["run_uid"])] == [36, 36]
+
+    def test_only_equal_simulations_have_the_same_uid(self) -> None:
+        def uid(seed: int = 1, pause_s: float = 0, **settings: Any) -> int:
+            with simulate(seed=seed, **settings) as sim:
+                sim.sleep(pause_s)
+                sim.connect().put("k", 1)
+            (found,) = {each for name in FRAMES for each in getattr(sim.run, name)["run_uid"]}
+            return int(found)
+
+        first, without_effect = uid(), RaftConfig(snapshot_log_bytes=10**6)
+        assert uid() == first
+        assert len({first, uid(seed=2), uid(pause_s=0.1), uid(config=without_effect)}) == 4
 
     def test_groups_of_one_run_each_and_merged_frames_need_no_names(self, runs: dict[int, Run]) -> None:
         joined = pd.concat([run.ops.assign(variant=seed) for seed, run in runs.items()])
