@@ -3,7 +3,8 @@
 load.py iterates over an `InputFile` and writes its items to the store.
 
 Nothing is guessed. Where a file can be read in two ways, the caller has to choose: a first line `id,name` may be a
-header or data, and the blank in `a, 1` may be data or padding.
+header or data, and the blank in `a, 1` may be data or padding. Single quotes stay part of a CSV value, and cause a
+warning. A row that repeats the header is an error.
 
 Any file can begin like a dump. So what the store's readers would unpickle is accepted only from a dump *and* with the
 caller's consent (`FileLayout.allow_pickle`).

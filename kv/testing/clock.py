@@ -79,7 +79,8 @@ class ManualClock:
         """Advances the clock, and returns when the stores have processed everything that became due.
 
         The leases of live holders and waiters are renewed along the way, and at the end. If this wakes a thread or
-        task, that thread or task continues at its own pace, so the test has to wait for it.
+        task, that thread or task continues at its own pace, so the test has to wait for it. If another thread is
+        calling `store.lease()`, let that call return first, or the thread may get an expired lease.
 
         The due messages of `kv.send` are applied too, and so are those that they send. So `advance(0)` waits for all
         messages without a delay. The exception is an async object on the event loop that this call blocks.

@@ -12,6 +12,9 @@ A *survey* is an analysed listing of the bucket; __init__.py has the other terms
 The result is a `StartPlan`, which raft_actors/cluster/restore carries out. Both decisions are made by `decide`, for
 which docs/internals/design/archive.md has a table. Its main question is whether the local data is outdated.
 
+A store must upload a snapshot before it serves, if it is new to its path, or begins from a chosen restore point, a
+backup or a recovery (`needs_flush`). Other clients' calls wait for that upload, and may raise `NoQuorum`.
+
 Two subclasses take the same steps in other situations: `RecoveryStarter` after a running group has lost its majority,
 and `LeaderStarter` in a leader whose group runs without ownership. `read_other_archive` only reads, for a new store
 that begins from another store's archive.

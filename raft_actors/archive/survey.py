@@ -5,7 +5,8 @@ The result, a `Survey`, is used by starts, by the uploader and by the archive co
 and the *flaws* (missing or damaged objects).
 
 A survey works from the listing and the small objects in `owners/`, so it finds missing segments and snapshot parts.
-Only reading.py finds damage inside them.
+Only reading.py finds damage inside them. Nothing shows that an upload from the last second before a cluster's death has
+vanished.
 """
 
 from __future__ import annotations

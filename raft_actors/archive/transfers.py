@@ -70,7 +70,8 @@ def uploaded(
     after each part of a large upload.
 
     Raises `AlreadyExists` if the object exists and `replace` is false, if possible before the block runs. Also raises
-    `ConfigError`, as for a file in Ray's session folder, `BucketError` and `StorageFailed`.
+    `ConfigError`, as for a file in Ray's session folder, `BucketError` and `StorageFailed`. If two uploads of over
+    8 MiB to one URI end at the same moment, both may succeed, and one overwrites the other.
     """
     if (file := local_path(path)) is not None:
         if where := in_ray_session(os.path.realpath(os.path.dirname(file))):  # the file replaces a link of its name

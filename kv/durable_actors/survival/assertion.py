@@ -64,7 +64,7 @@ def assert_survives_crashes(
 
     Each run is a Ray job with its own process and namespace, in which every store name means an empty test store. The
     function uses the Ray cluster that this process is connected to, or else starts a local one. It removes the store
-    and all actors of the runs.
+    and all actors of the runs. If this process is killed, the next crash test on that cluster removes the store.
 
     Args:
         actor_class: A class with `@kv.durable`, with or without `@ray.remote`.

@@ -155,8 +155,6 @@ def run_entities(base: str | None, parts: Sequence[str], size: Size, say: Callab
                         facts.append(sides[RESTATE].call("versions"))
                     results[part] = _measure(part, sides, size)
                     say(f"{len(results)} of {len(parts)}: {part}")
-    if "starts" in results:
-        facts.append(f"the large collection has {size.keys:,} entities, and one host")
     return Run(results, "; ".join(facts) + ".")
 
 
@@ -241,5 +239,6 @@ def entity_figures(results: Results, timer_count: int) -> list[Figure]:
     if "starts" in results:
         empty, large = (median(turn["memory_bytes"] for turn in results["starts"][name]) for name in (EMPTY, LARGE))
         each_bytes = (large - empty) / timer_count
-        figures.append(Figure(name="a host's memory for each timer", value=each_bytes, unit="bytes", at_most=1000))
+        name = f"a host's memory for each of the large collection's {timer_count:,} timers"
+        figures.append(Figure(name=name, value=each_bytes, unit="bytes", at_most=1000))
     return figures
