@@ -143,6 +143,8 @@ def skip_objects(pickler: pickle.Pickler, objects: Iterable[Any]) -> None:
 
 running_loop: Final = asyncio._get_running_loop
 """Returns this thread's running event loop, or None. The public function raises instead, which is slow."""
+_DRAWING: Final = {"uuid1", "uuid4", "uuid7", "token_hex", "time", "time_ns", "monotonic", "now", "utcnow", "today"}
+"""The functions that return a new id or the time. Those of `random` are left out, because an argument may seed them."""
 
 
 def caller_name() -> str:
@@ -181,15 +183,18 @@ def may_suspend(function: Any) -> bool:
     return _yields(function) or not _AWAIT_YIELDS
 
 
-def parameters_by_attribute(init: Any, cls: type, parameters: set[str]) -> dict[str, set[str]]:
+def parameters_by_attribute(init: Any, cls: type, parameters: set[str]) -> tuple[dict[str, set[str]], set[str]]:
     """Returns the parameters that each `self.name = ...` reads, also through other attributes, in `init` and in the
-    functions to which it passes `self`. Under "" are those with any other use, which may reach any attribute."""
+    functions to which it passes `self`. Under "" are those with any other use, which may reach any attribute.
+    Also returns the *drawn* attributes: one statement sets each to a new id or the time, and no such use affects it."""
     found: dict[str, set[str]] = {"": set() if inspect.isfunction(init) else parameters}
     followed: dict[Any, int] = {}  # for each function, how much had been found before it
+    places: dict[str, set[Any]] = {}  # by attribute: where it is drawn, and None for any other assignment
 
     def follow(function: Any) -> None:
-        if not (inspect.isfunction(function) and function.__code__.co_varnames):  # it may read any attribute
+        if not (inspect.isfunction(function) and function.__code__.co_varnames):  # it may use any attribute
             found[""].update(*found.values())
+            places.update({name: {None} for name in places})
         elif followed.get(function, -1) < (size := sum(map(len, found.values()))):
             followed[function] = sys.maxsize  # ends a recursion
             scan(function, function.__code__.co_varnames[0], list(dis.get_instructions(function)))
@@ -220,32 +225,40 @@ def parameters_by_attribute(init: Any, cls: type, parameters: set[str]) -> dict[
             if attribute and is_assignment:
                 found.setdefault(attribute, set()).update(statement)
                 unclaimed = [read for read in unclaimed if read[1] < line]
+                factory = getattr(getattr(cls, "__dataclass_fields__", {}).get(attribute), "default_factory", None)
+                used = [s.argval for s in code if s.line_number == line and s.opname in ("LOAD_GLOBAL", "LOAD_ATTR")]
+                used += getattr(factory, "__name__", ""), *(name for name in _DRAWING if uses_name(factory, name))
+                is_drawn = _DRAWING.intersection(used) and statement <= {*parameters, *function.__code__.co_freevars}
+                places.setdefault(attribute, set()).add((function, line) if is_drawn else None)
         found[""].update(dict(unclaimed))
         if self_name in dict(reads) or uses_name(function, "locals"):  # a helper may inspect its caller's frame
             found[""].update(set(function.__code__.co_varnames) - dict(reads).keys())
 
     follow(init)
-    return {name: variables & parameters for name, variables in found.items()}
+    follow(inspect.unwrap(init))  # also without a decorator, because a loop or closure may read what a later line sets
+    drawn = {k for k, at in places.items() if len(at) == 1 and all(at) and not found[k] & found[""] & parameters}
+    return {name: variables & parameters for name, variables in found.items()}, drawn
 
 
-def always_assigns(cls: type, attribute: str, method: str = "__init__", callers: tuple[Any, ...] = ()) -> bool:
-    """Whether each path through the method sets `self.<attribute>`, itself or in another method of the class."""
+def always_assigns(cls: type, attribute: str, known: dict[int, bool], method: str = "__init__", *callers: Any) -> bool:
+    """Whether each path through the method or its helpers sets `self.<attribute>`. `known` gathers the answers."""
     function = next((each for each in _definitions(cls, method) if each not in callers), None)
-    if not inspect.isfunction(function):
-        return False
+    if id(function) in known or not inspect.isfunction(function):
+        return known.get(id(function), False)
     code: Any = dis.Bytecode(function)
     steps = {each.offset: (each, following) for each, following in pairwise([*code, next(iter(code))])}
     for each, following in map(steps.__getitem__, reached := [0]):  # the list grows
         if each.opname == "RETURN_VALUE":
-            return False
+            return known.setdefault(id(function), False)
         targets = {entry.target for entry in code.exception_entries if entry.start <= each.offset < entry.end}
         is_own = following.opname == "STORE_ATTR" and _variables_of(each)[-1:] == [*function.__code__.co_varnames[:1]]
-        is_call = each.opname in ("LOAD_ATTR", "LOAD_SUPER_ATTR") and each.arg & 1  # the lowest bit: for a call
-        if not (is_call and always_assigns(cls, attribute, each.argval, (*callers, function))):
+        is_call = following.opname in ("LOAD_ATTR", "LOAD_SUPER_ATTR") and following.arg & 1  # this bit: for a call
+        owner = next((base for base in cls.__mro__ if base.__name__ == each.argval), cls)  # as in `Base.__init__(self)`
+        if not (is_call and always_assigns(owner, attribute, known, following.argval, *callers, function)):
             ends = each.opname.startswith(("JUMP", "RAISE", "RERAISE")) or (is_own and following.argval == attribute)
             targets |= {each.jump_target or 0, 0 if ends else following.offset}
         reached += targets.difference(reached)
-    return True
+    return known.setdefault(id(function), True)
 
 
 def _variables_of(each: dis.Instruction) -> list[str]:

@@ -3,7 +3,7 @@
 A start compares hashes of each attribute's first value, and of each argument that can reach that attribute. Neither
 alone is evidence: `__init__` may draw an id, and an argument may only switch logging on. The start is rejected if one
 of the two has changed, unless the other is known to be the same. The code of `__init__` and of its helpers shows what
-an argument can reach (`cpython.parameters_by_attribute`). In doubt, that is every attribute.
+an argument can reach (`cpython.parameters_by_attribute`). In doubt, that is every attribute but an id or time.
 """
 
 from __future__ import annotations
@@ -20,11 +20,13 @@ from raft_actors.kv.durable_actors.lists import List, as_plain
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.start.versions import CreatedState
 from raft_actors.kv.durable_actors.state.changes.fingerprints import deep_fingerprint, differ
+from raft_actors.kv.durable_actors.state.objects.kinds import is_constant
 from raft_actors.kv.durable_actors.table import Table
 
 _CHANGED, _UNKNOWN, _SAME = 1, 0, -1
 _SELF: Final = object()
 _FORMAT_WITH_HASHES: Final = 7
+_PASSWORDS: Final = ("password", "passwd", "passphrase", "secret", "_pwd", "_pw", "_pin")
 
 
 class InitArguments:
@@ -39,8 +41,13 @@ class InitArguments:
             self._passed = set(bound.arguments if any(arguments) else ())
             bound.apply_defaults()
             self._values = {name: value for name, value in bound.arguments.items() if value is not _SELF}
-        self._found = cpython.parameters_by_attribute(init, cls, set(self._values))
-        self._hashes = {name: deep_fingerprint(self._values[name]) for name in self._reaching_any_but(transient)}
+        self._found, self._drawn = cpython.parameters_by_attribute(init, cls, set(self._values))
+        self._hashes = {name: self._hash(name) for name in self._reaching_any_but(transient)}
+
+    def _hash(self, name: str) -> tuple[str, bool]:
+        """A password counts as unknown, also in `**kwargs`, because a reader could guess it from its stored hash."""
+        names = [name, *(k for k in value if type(k) is str)] if type(value := self._values[name]) is dict else [name]
+        return ("", True) if any(f"_{each}".lower().endswith(_PASSWORDS) for each in names) else deep_fingerprint(value)
 
     def _reaching_any_but(self, attributes: Collection[str]) -> set[str]:
         return {each for name, parameters in self._found.items() if name not in attributes for each in parameters}
@@ -49,10 +56,10 @@ class InitArguments:
         """Call this after `__init__`, with the transient attributes that the object has."""
         self._created = created
         self._unsaved = {*transient, *created.resource_attributes.names}
-        by_setter = self._reaching_any_but({*created.attributes, *self._unsaved})
-        self._sources = {name: self._found[""] | self._found.get(name, by_setter) for name in created.attributes}
-        needed = self._found[""].union(*self._sources.values())
-        self._hashes = {name: self._hashes.get(name) or deep_fingerprint(self._values[name]) for name in needed}
+        loose = self._reaching_any_but({*created.attributes, *self._unsaved})  # also what a property's setter gets
+        others = {k: set() if k in self._drawn and is_constant(v) else loose for k, v in created.attributes.items()}
+        self._sources = {name: others[name] | self._found.get(name, set()) for name in created.attributes}
+        self._hashes = {p: self._hashes.get(p) or self._hash(p) for p in self._reaching_any_but(self._unsaved)}
         self.fingerprints = {name: digits for name, (digits, _) in self._hashes.items()}
         """By parameter. Also, as ".jobs", each first value that `initial` leaves out, such as a table's contents."""
         for name, value in created.attributes.items():

@@ -127,7 +127,7 @@ def read_frame(
     for each in sorted(lacking if deployment else ()):
         # Without the class, only the rows show a new attribute: all new rows began with it, and no old one did.
         is_set = {fact[1:] for fact in facts if fact[0] == each} == {(True, True), (False, False)}
-        if (cpython.always_assigns(cls, each) and each not in settings.transient) if cls and settings else is_set:
+        if (cpython.always_assigns(cls, each, {}) and each not in settings.transient) if cls and settings else is_set:
             raise MigrationFailed(
                 f"{lacking[each]!r} has not saved {each}, whose value only the deployed __init__ knows: call each "
                 f"entity once, or set {each} in a migrate= function, or {_READ_RAW}"

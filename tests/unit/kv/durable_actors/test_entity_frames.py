@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dis
 import os
 import pickle
 import re
@@ -446,6 +447,33 @@ def test_an_attribute_that_only_some_entities_get_is_missing_in_the_others(init:
     put(chat, "ann", "bob", "eve")
     chat._route.classes.clear()
     assert chat.to_frame("badge").badge.dropna().to_dict() == {"ann": "gold"}
+
+
+def test_a_helper_that_init_calls_many_times_is_searched_once(chat: Entities, monkeypatch: pytest.MonkeyPatch) -> None:
+    def init(self: Any, user: str) -> None:
+        self.in_a_branch(user)
+        self.in_a_branch(user)
+
+    put(chat, "bob")
+    deploy_badges(init)
+    monkeypatch.setattr(dis, "Bytecode", bytecode := Mock(wraps=dis.Bytecode))
+    assert chat.to_frame("badge").badge.isna().all()
+    assert [call.args[0].__name__ for call in bytecode.call_args_list] == ["init", "in_a_branch"]
+
+
+def test_a_new_attribute_of_a_second_base_class_raises(chat: Entities) -> None:
+    class Gold:
+        def __init__(self: Any) -> None:
+            self.badge = "gold"
+
+    def init(self: Any, user: str) -> None:
+        Profile.__init__(self, user)
+        Gold.__init__(self)
+
+    put(chat, "bob")
+    kv.entities(kv.durable(type("Profile", (Profile, Gold), {"__init__": init})), "chat", replace=True)
+    with pytest.raises(kv.errors.DurableActorError, match="has not saved badge"):
+        chat.to_frame("badge")
 
 
 def test_a_new_attribute_that_each_branch_sets_raises(chat: Entities) -> None:

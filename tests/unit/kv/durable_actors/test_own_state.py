@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import random
+import sqlite3
 import threading
+import time
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -187,6 +190,10 @@ class Helpers(Lines):
     def folder(self: Any) -> str:
         return f"/home/{self.user}"
 
+    @folder.setter
+    def folder(self, path: str) -> None:
+        self.name = path
+
 
 SAVING_HELPERS = [
     "self.set_up()",
@@ -199,11 +206,18 @@ SAVING_HELPERS = [
     "direct(self, user); self.name = self.user",
     "set_up(self)",
     "self.names = []; self.names.append(self.user)",
+    "self.name = None; self.folder = user",
+    "self.name = f'{user}/{time.time() > 0}'",
+    "self.name = uuid.uuid4(); self.set_up()",
+    "self.name = uuid.uuid4(); setattr(self, 'name', user)",
+    "setattr(self, 'name', user); if not user: self.name = uuid.uuid4()",
+    "self.names = [time.time() > 0]; self.names.append(user)",
+    "title = user.title(); self.name = f'{title}/{time.time() > 0}'",
 ]
 
 
 def with_a_transient_user(statement: str) -> Any:
-    names = globals() | {"set_up": Helpers.set_up}
+    names = globals() | {"set_up": Helpers.set_up, "time": time}
     exec("def init(self, user):\n self.user = user\n " + statement.replace("; ", "\n "), names)
     return kv.durable(transient=("user", "session"))(type("Notes", (Helpers,), {"__init__": names["init"]}))
 
@@ -220,6 +234,64 @@ def test_a_helper_that_passes_an_argument_only_to_a_transient_attribute_saves_no
     cls = with_a_transient_user("self.id = uuid.uuid4(); self.log_in()")
     cls("old token").add("a")
     assert cls("new token").add("b") == ["a", "b"]
+
+
+def test_a_closure_may_save_what_a_later_line_makes_transient() -> None:
+    def init(self: Any, user: str) -> None:
+        def title() -> Any:
+            return self.user.title()
+
+        self.user = user
+        self.name = title()
+
+    notes(init, transient=("user",))("ann")
+    with pytest.raises(DurableActorError, match="whose name"):
+        notes(init, transient=("user",))("bob")
+
+
+USES = ["user.title()", "self.user.title()", "if not user: raise ValueError", "self.session = self.title()"]
+
+
+@pytest.mark.parametrize("use", USES)
+def test_an_id_and_the_time_do_not_come_from_an_argument_that_init_merely_uses(use: str) -> None:
+    cls = with_a_transient_user(f"self.id = uuid.uuid4().hex; {use}; self.began = time.time()")
+    cls("old token").add("a")
+    assert cls("new token").add("b") == ["a", "b"]
+
+
+def test_a_dataclass_may_use_a_connection_and_draw_an_id() -> None:
+    @kv.durable(transient=("database",))
+    @dataclass
+    class Shop(Lines):
+        database: sqlite3.Connection
+        id: str = field(default_factory=lambda: str(uuid.uuid4()))
+        began: float = field(default_factory=time.time)
+
+        def __post_init__(self) -> None:
+            self.database.execute("create table if not exists orders (id)")
+
+    with contextlib.closing(sqlite3.connect(":memory:", check_same_thread=False)) as database:
+        Shop(database).add("a")
+        assert Shop(database).add("b") == ["a", "b"]
+        with pytest.raises(DurableActorError, match="whose id"):
+            Shop(database, id="bob")
+
+
+def logging_in(self: Any, password: str) -> None:
+    self.is_admin = password.startswith("ann")
+
+
+def logging_in_by_keyword(self: Any, **options: str) -> None:
+    logging_in(self, **options)
+
+
+@pytest.mark.parametrize("init", [logging_in, logging_in_by_keyword])
+def test_no_hash_of_a_password_is_stored(init: Any, kv_store: kv.Client) -> None:
+    notes(init)(password="ann1").add("a")
+    assert not any(kv_store.get(ActorKeys("Notes").manifest)["arguments"].values())
+    assert notes(init)(password="ann2").add("b") == ["a", "b"]
+    with pytest.raises(DurableActorError, match="whose is_admin"):
+        notes(init)(password="bob")
 
 
 def test_a_transient_argument_is_not_hashed_and_a_missing_one_gets_the_usual_error() -> None:
