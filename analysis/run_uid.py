@@ -20,33 +20,46 @@ from raft_actors.errors import ConfigError
 
 RUN_UID: Final = "run_uid"
 ORIGIN: Final = ("utc_start_ns", "seed", "simulation", "config")
-"""The entries of a run's `meta` that its uid depends on."""
-IDENTITIES: Final = {"t_invoke": ["op_id", "span_id"], "t_event": ["member", "kind", "details"], "t_sample": ["member"]}
-"""A frame's column of times, and the columns that tell apart a run's rows with the same time."""
+"""The entries of a simulation's `meta` that its uid depends on."""
+CLOCKS: Final = ("t_invoke", "t_event", "t_sample")
+IDENTITIES: Final = (*CLOCKS, "op_id", "span_id", "member", "kind", "details")
+"""The columns that tell apart the rows of one run, also after a `merge` of its frames."""
 
 
 def add_run_uid(frames: Sequence[pd.DataFrame], meta: Mapping[str, Any], times: Sequence[pd.Series[int]] = ()) -> None:
-    """Adds the column `run_uid`, a hash of the run's origin and of its `times`. All simulations begin at the same
-    moment, so only their times tell two programs with one seed apart."""
-    digest = hashlib.sha256(json.dumps([meta.get(name) for name in ORIGIN], sort_keys=True).encode())
+    """Adds the column `run_uid`, a hash of the run's start, which stays the same while the run grows. All simulations
+    begin at the same moment, so their hash includes their origin and their `times`, in which two programs differ."""
+    origin, times = (ORIGIN, times) if meta.get("simulated") else (ORIGIN[:1], ())
+    digest = hashlib.sha256(json.dumps([meta.get(name) for name in origin], sort_keys=True).encode())
     for column in times:
         digest.update(np.ascontiguousarray(column, "<i8"))
     # `pd.concat` is slow for texts of different categories. 48 bits stay exact if a null turns the column into floats.
     dtype = pd.CategoricalDtype([int(digest.hexdigest()[:12], 16)])
     for frame in frames:
-        frame[RUN_UID] = pd.Categorical.from_codes(np.zeros(len(frame), "int8"), dtype=dtype)
+        uids = pd.Categorical.from_codes(np.zeros(len(frame), "int8"), dtype=dtype)
+        # Samples have only numbers, and a category would make `samples.groupby("member").mean()` fail.
+        frame[RUN_UID] = uids.astype("int64") if "t_sample" in frame else uids
 
 
 def run_columns(frame: pd.DataFrame) -> list[str]:
-    """Returns the columns that state a row's run. After a `merge`, the uid has a suffix, as in `run_uid_x`."""
-    return ["run"] * ("run" in frame) + [name for name in frame.columns if str(name).startswith(RUN_UID)][:1]
+    """Returns the columns that state a row's run. A `merge` leaves two uids, such as `run_uid_x` and `run_uid_y`.
+    The one with the fewest nulls counts, and then the one that tells the most runs apart."""
+    uids = [name for name in frame.columns if str(name).startswith(RUN_UID)]
+    if len(uids) > 1:
+        uids = [max(uids, key=lambda name: (_column(frame, name).count(), _column(frame, name).nunique()))]
+    return ["run"] * ("run" in frame) + uids
+
+
+def _column(frame: pd.DataFrame, name: str) -> pd.Series[Any]:
+    """Returns the first column of that name. After `pd.concat(axis="columns")`, there may be several."""
+    return frame.iloc[:, list(frame.columns).index(name)]
 
 
 def run_numbers(frame: pd.DataFrame) -> Any:
     """Returns an array with a number for each row's run; 0 for a row that states none."""
     numbers = np.zeros(len(frame), "int64")
     for name in run_columns(frame):
-        codes, values = frame[name].array.factorize()
+        codes, values = _column(frame, name).array.factorize()
         numbers = numbers * (len(values) + 1) + codes + 1
     return numbers
 
@@ -63,11 +76,12 @@ def require_known_runs(source: object, frame: pd.DataFrame, by: Sequence[str] = 
     if not (numbers := run_numbers(frame)).all():
         raise ConfigError(
             f"the frame does not say which run each row belongs to: keep the column `{RUN_UID}` of a loaded run, or "
-            'name each run in a column `run`, as with `frame.assign(run="one")`'
+            'name each run in a column `run`, as with `frame.assign(run="one")`. `groupby(...).apply` drops the '
+            "columns that it groups by, so loop over the groups instead"
         )
-    if (clock := next((name for name in IDENTITIES if name in frame), None)) is None:
+    if (clock := next((name for name in CLOCKS if name in frame), None)) is None:
         return
-    times, key = frame[clock].to_numpy(), frame.columns.intersection([*by, clock, *IDENTITIES[clock]])
+    times, key = frame[clock].to_numpy(), frame.columns.intersection([*by, *IDENTITIES])
     for rows in frame.groupby(numbers).indices.values():
         # The first test is much faster. A sample with replacement repeats only some rows, and passes.
         if (times[rows] == times[rows[0]]).sum() > 1 and frame[key].iloc[rows].duplicated(keep=False).all():

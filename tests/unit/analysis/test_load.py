@@ -204,6 +204,15 @@ class TestOnlySomeColumns:
             load_run(write(tmp_path / "run"), ops=["latency"])
 
 
+def test_a_run_keeps_its_uid_while_it_grows(tmp_path: Path) -> None:
+    with RunWriter(tmp_path / "run", FACTS) as writer:
+        early = load_run(tmp_path / "run")
+        writer.record("ops", ROWS["ops"][0])
+    late = load_run(tmp_path / "run")
+    own = frame_from_rows("ops", ROWS["ops"], utc_start_ns=late.meta["utc_start_ns"])
+    assert [*early.ops["run_uid"].cat.categories] == [*late.ops["run_uid"]] == [*own["run_uid"].unique()]
+
+
 def test_the_order_in_which_rows_were_written_changes_nothing(tmp_path: Path) -> None:
     rows = [ROWS["ops"][0] | {"t_invoke": at, "t_return": at + 9, "op_id": f"{at}"} for at in range(40)]
     runs = [load_run(write(tmp_path / name, {"ops": some})) for name, some in (("a", rows), ("b", rows[::-1]))]

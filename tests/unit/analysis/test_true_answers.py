@@ -79,10 +79,27 @@ class TestJoinedRuns:
             lambda frames: pd.concat(each.drop(columns="run_uid").assign(run=n) for n, each in enumerate(frames)),
             lambda frames: pd.concat(frames).drop(columns=["op_id", "client", "time"]),
             lambda frames: pd.concat(frames).merge(frames[0][["op", "run_uid"]].drop_duplicates(), on="op"),
+            lambda frames: frames[0][["op", "run_uid"]].drop_duplicates().merge(pd.concat(frames), on="op"),
+            lambda frames: frames[0][["op", "run_uid"]][:0].merge(pd.concat(frames), "right", on="op"),
+            lambda frames: pd.concat(frames)[[*frames[0], "run_uid"]],
             lambda frames: pd.read_csv(StringIO(pd.concat(frames).to_csv())),
             lambda frames: pd.concat(map(through_parquet, frames)),
         ],
-        ids=["plain", "sorted", "keys", "one name", "half named", "named", "no ids", "merged", "csv", "parquet"],
+        ids=[
+            "plain",
+            "sorted",
+            "keys",
+            "one name",
+            "half named",
+            "named",
+            "no ids",
+            "merged",
+            "merged into one run",
+            "merged into nulls",
+            "two uids",
+            "csv",
+            "parquet",
+        ],
     )
     def test_the_rate_is_that_of_one_run(self, runs: dict[int, Run], join: Callable[..., pd.DataFrame]) -> None:
         alone = [analysis.summary(run, "status").iloc[0] for run in runs.values()]
@@ -139,6 +156,14 @@ class TestJoinedRuns:
         first, without_effect = uid(), RaftConfig(snapshot_log_bytes=10**6)
         assert uid() == first
         assert len({first, uid(seed=2), uid(pause_s=0.1), uid(config=without_effect)}) == 4
+
+    def test_samples_can_be_aggregated_without_choosing_columns(self, runs: dict[int, Run]) -> None:
+        by_member = runs[1].samples.groupby("member")
+        assert by_member.max()["commit_index"].gt(by_member.mean()["commit_index"]).tolist() == [True] * 3
+
+    def test_samples_that_share_an_operation_are_not_repeated_rows(self, runs: dict[int, Run]) -> None:
+        merged = pd.merge_asof(runs[1].samples, runs[1].ops, on="time", direction="nearest")
+        assert analysis.replication_lag(merged).equals(analysis.replication_lag(runs[1]))
 
     def test_groups_of_one_run_each_and_merged_frames_need_no_names(self, runs: dict[int, Run]) -> None:
         joined = pd.concat([run.ops.assign(variant=seed) for seed, run in runs.items()])
