@@ -268,7 +268,7 @@ def _variables_of(each: dis.Instruction) -> list[str]:
 
 def _definitions(cls: type, name: str | None) -> list[Any]:
     """Returns what the class and its bases, except `object`, have under this name. Functions lose their decorators."""
-    members = [vars(base)[name] for base in cls.__mro__[:-1] if name in vars(base)]
+    members = [vars(base)[name] for base in cls.__mro__[:-1] if name and name in vars(base)]
     return [inspect.unwrap(member) if inspect.isfunction(member) else member for member in members]
 
 

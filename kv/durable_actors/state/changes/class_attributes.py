@@ -21,7 +21,7 @@ from raft_actors.kv.errors import TypeMismatch
 
 LARGE_BYTES: Final = 256 * 1024
 """A start warns of an attribute whose containers are larger. Entities, which would only warn, do not search it."""
-_CONTAINERS: Final = (list, dict, set, deque, bytearray)
+_CONTAINERS: Final[tuple[type[Any], ...]] = (list, dict, set, deque, bytearray)
 _ADVICE: Final = "create it in __init__, or list it in transient= if it is a cache or a constant"
 _CHANGED: Final = f"%s has changed, but belongs to the class and is not saved: {_ADVICE}"
 _LARGE: Final = f"%s is large, and belongs to the class, which is not saved. %s: {_ADVICE}"
