@@ -36,6 +36,7 @@ PATH_COUNTS: Final = {
 WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 LOCK_CALLS: Final = {"acquire": 1, "__enter__": 1, "release": -1, "__exit__": -1, "flock": 1, "lockf": 1}
 """How each changes the count of held locks. The end of a file's lock cannot be seen."""
+SQLITE_CALLS: Final = frozenset(("execute", "executemany", "executescript", "commit", "rollback", "close", "__exit__"))
 SIGNALLERS: Final = ("raft_actors.", "concurrent.futures.")
 """Like `Condition.wait`, these acquire a lock to wait for another thread, and do not release it."""
 STEP_S: Final = 1e-5
@@ -94,7 +95,8 @@ def install_hook() -> None:
 
 
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:
-    if event in PATH_COUNTS and this_thread.note_misuse and (event != "open" or arguments[2] & WRITING):
+    # A debugger causes events even while Python exits, when this module's variables are None.
+    if event in (PATH_COUNTS or ()) and this_thread.note_misuse and (event != "open" or arguments[2] & WRITING):
         _note(event, arguments[: PATH_COUNTS[event]])
 
 
@@ -130,6 +132,8 @@ class FileWaits:
     def __call__(self, frame: FrameType, step: str, value: Any) -> None:
         if step == "c_return" and value.__name__ in LOCK_CALLS:
             self._count(value.__name__, value.__self__, frame)
+        if step == "c_return" and value.__name__ in SQLITE_CALLS:
+            self._note_transaction(value.__name__, value.__self__)
         # A semaphore's methods are written in Python.
         elif step == "return" and frame.f_globals is _THREADING and frame.f_code.co_name in ("acquire", "release"):
             self._count(frame.f_code.co_name, None if value is False else frame.f_locals["self"], frame.f_back)
@@ -147,6 +151,15 @@ class FileWaits:
         is_signal = _module_of(caller).startswith(SIGNALLERS) or caller.f_code.co_qualname == "Condition.wait"
         if not is_signal and (hasattr(lock, "acquire") or inspect.ismodule(lock)):
             self._locks += {lock: LOCK_CALLS[name]}
+
+    def _note_transaction(self, name: str, owner: Any) -> None:
+        """It locks its database from its first statement on. With `autocommit=False`, one is always open."""
+        if (sqlite := sys.modules.get("_sqlite3")) and issubclass(type(owner), (sqlite.Connection, sqlite.Cursor)):
+            connection = getattr(owner, "connection", owner)
+            if name.startswith("execute") and connection.in_transaction:
+                self._locks[connection] = 1
+            elif owner is connection or name != "close":
+                self._locks.pop(connection, None)
 
     def _holds_lock(self) -> bool:
         """A count is too high after a call that has failed to get the lock."""

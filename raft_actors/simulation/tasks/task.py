@@ -99,6 +99,9 @@ class SimulatedTask:
 
     def kill(self, kind: object) -> None:
         self._was_hit |= self.process.is_alive
+        if not self.has_ended:
+            for failed in self.process.loop.unread_failures():
+                failed.exception()  # the task might still have read it, as `gather(return_exceptions=True)` does
         self.lose_process()
 
     def pause(self, kind: object) -> None:

@@ -38,6 +38,7 @@ from raft_actors.simulation.explore import search, shrinking
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import first_run
 from raft_actors.simulation.explore.trial import Trial
+from raft_actors.simulation.tasks import files
 from tests.support.simulation.planted_bugs import Sim
 
 pytestmark = pytest.mark.long
@@ -399,6 +400,21 @@ def in_a_transaction(path: str, _: Book) -> None:
         database.commit()
 
 
+def with_a_file_in_a_transaction(path: str, _: Book) -> None:
+    with closing(sqlite3.connect(f"{path}.db", timeout=0)) as database, database:
+        database.execute("CREATE TABLE IF NOT EXISTS ledger (line)")
+        with closing(database.cursor()) as cursor:
+            cursor.execute("INSERT INTO ledger VALUES ('payment')")
+        Path(path).write_text("payment, receipt")
+
+
+def after_a_transaction(path: str, book: Book) -> None:
+    with closing(sqlite3.connect(f"{path}.db", autocommit=False)) as database:
+        with database:
+            database.execute("CREATE TABLE IF NOT EXISTS ledger (line)")
+        without_waits(path, book)
+
+
 def as_an_archive(path: str, _: Book) -> None:
     with open(f"{path}.new", "wb") as file, zipfile.ZipFile(file, "w") as archive:  # it has a lock of its own
         archive.writestr("first", "payment")
@@ -419,6 +435,7 @@ class TestFiles:
         "work",
         [
             after_locks,
+            after_a_transaction,
             in_a_method,
             kept_open,
             *(functools.partial(in_two_steps, each) for each in (insert, with_arrow, with_numpy)),
@@ -466,6 +483,11 @@ class TestFiles:
     def test_a_correct_program_passes_unchanged(self, work: Any, tmp_path: Path) -> None:
         result = explore(paying(tmp_path, work), members=1, runs=20)
         assert result["crash_points_tried"] == result["crash_points"] > 0
+
+    def test_no_task_is_killed_at_a_file_while_its_transaction_locks_a_database(self, tmp_path: Path) -> None:
+        """The restarted task would find the database locked, which a real kill never causes."""
+        with pytest.raises(ConfigError, match="or an SQLite transaction"):
+            explore(paying(tmp_path, with_a_file_in_a_transaction), members=1, runs=12)
 
     @pytest.mark.parametrize("kind", [threading.Lock, threading.Condition, threading.Semaphore, multiprocessing.Lock])
     def test_no_task_is_killed_while_it_holds_a_librarys_lock(self, kind: Any, tmp_path: Path) -> None:
@@ -525,6 +547,22 @@ def test_the_repetitions_of_a_failure_log_no_long_wait_again(caplog: pytest.LogC
     with pytest.raises(Counterexample, match="TimeLimitReached"):
         explore(scenario, members=1, time_limit_s=70)
     assert caplog.text.count("has kept a caller waiting") == 1
+
+
+def test_a_kill_raises_no_exception_that_the_task_was_still_to_read() -> None:
+    async def fail() -> None:
+        raise KeyError
+
+    async def worker() -> None:
+        await asyncio.gather(fail(), kv.connect(timeout_s=None).aio.put("done", True), return_exceptions=True)
+
+    assert explore(lambda sim: sim.gather(sim.task(worker)), members=1, runs=4)["faults"]["kill"]
+
+
+def test_the_audit_hook_outlives_its_module(tmp_path: Path) -> None:
+    files.install_hook()
+    with mock.patch.object(files, "PATH_COUNTS", None):  # as Python does while it exits
+        assert (tmp_path / "log").write_text("exit") == 4
 
 
 def test_a_database_in_a_closure_is_rejected() -> None:
