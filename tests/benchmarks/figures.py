@@ -156,9 +156,9 @@ def busy_cores() -> float:
 
 def machine(directory: Path, ray_version: str) -> dict[str, str]:
     """Describes the machine."""
+    count, busy = len(os.sched_getaffinity(0)), round(busy_cores(), 1)
     return {
-        "cores": f"{len(os.sched_getaffinity(0))} cores",
-        "load": f"{busy_cores():.1f} of them busy with other programs",
+        "cores": f"{count} cores, of which other programs used {busy}" if busy else f"{count} idle cores",
         "fsync": f"fdatasync {fsync_ms(directory):.2f} ms",
         "python": f"Python {platform.python_version()}",
         "ray": f"Ray {ray_version}",
