@@ -57,6 +57,7 @@ class OutsideChanges:
         """Paths. All that appears in a folder which the run has created counts, even if no event has named it."""
         self.unreadable: type | None = None
         """The class of a part of the outside world whose changes cannot be seen."""
+        self.begin_turn()
 
     def stop(self) -> None:
         self._is_stopped = True
@@ -86,6 +87,11 @@ class OutsideChanges:
         if path not in self._files:
             self._files[path] = files.state_of(path)
         self.follow()
+
+    def note_opening_in_thread(self) -> None:
+        """A thread that the task has started cannot wait, so opening a file and filling it are two changes."""
+        if not files.is_in_method(inspect.currentframe(), self._members):
+            self.places.append(self._line)
 
     def _trace(self, frame: FrameType, event: str, _: object) -> Any:
         if self._is_stopped:  # if a thread ends while it is traced, Python keeps all code instrumented, and so slower

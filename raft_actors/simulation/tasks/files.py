@@ -111,6 +111,8 @@ def _note(event: str, arguments: tuple[Any, ...]) -> None:
     if listener := _listeners.get(this_thread.note_misuse):
         for name, end in itertools.product(names, counts):
             listener.add_file(os.path.abspath(name + end), counts[end])
+        if names and is_own and event == "open" and this_thread.task is None:
+            listener.note_opening_in_thread()
 
 
 class FileWaits:
@@ -192,4 +194,5 @@ def _is_the_programs_own() -> bool:
     frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_globals is not globals())
     modules = itertools.takewhile(lambda name: not name.startswith(("raft_actors.", "ray.")), map(_module_of, frames))
     packages = {name.partition(".")[0] for name in modules}
-    return bool(packages - sys.stdlib_module_names) and packages.isdisjoint(("importlib", "logging"))
+    is_own = bool(packages - sys.stdlib_module_names) or "concurrent" in packages  # as in `pool.submit(shutil.copy)`
+    return is_own and packages.isdisjoint(("importlib", "logging"))

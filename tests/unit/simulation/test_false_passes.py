@@ -311,9 +311,8 @@ def paying(folder: Path, work: Callable[[str, Book], object]) -> Callable[[Sim],
 
     def scenario(sim: Sim) -> None:
         path = f"{tempfile.mkdtemp(dir=folder)}/ledger"
-        sim.gather(
-            sim.task(pay, path, sim.outside(Book()) if work in (in_a_method, under_a_lock_in_a_method) else Book())
-        )
+        uses_book = work in (in_a_method, under_a_lock_in_a_method, in_a_thread_in_a_method)
+        sim.gather(sim.task(pay, path, sim.outside(Book()) if uses_book else Book()))
         assert text_of(path).count("payment") <= 1, "paid twice"
 
     return scenario
@@ -335,6 +334,16 @@ def kept_open(path: str, _: Book, wait: Callable[[], object] = lambda: time.slee
         wait()
         file.write(b"receipt")
     time.sleep(0)
+
+
+def in_a_thread(path: str, _: Book) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(Path(path).write_text, "payment, receipt").result()
+
+
+def in_a_thread_in_a_method(path: str, book: Book) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(book.add, path, "payment, receipt").result()
 
 
 def without_waits(path: str, _: Book) -> None:
@@ -465,7 +474,7 @@ class TestFiles:
         with pytest.raises(Counterexample, match="the file is half written"):
             explore(paying(tmp_path, work), members=1, runs=8)
 
-    @pytest.mark.parametrize("work", [under_a_lock, opened_before_a_lock, under_a_file_lock])
+    @pytest.mark.parametrize("work", [under_a_lock, opened_before_a_lock, under_a_file_lock, in_a_thread])
     def test_a_change_that_no_kill_could_follow_is_rejected(self, work: Any, tmp_path: Path) -> None:
         with pytest.raises(ConfigError, match=r"test_false_passes\.py.*time\.sleep\(0\)"):
             explore(paying(tmp_path, work), members=1, runs=1)
@@ -476,6 +485,7 @@ class TestFiles:
             lambda path, book: book.add(path, "payment, receipt"),
             in_a_scratch_folder,
             under_a_lock_in_a_method,
+            in_a_thread_in_a_method,
             in_a_transaction,
             as_an_archive,
         ],
