@@ -173,7 +173,8 @@ def status(common: Common) -> None:
     the phase of the keeper, the actor that starts and replaces members.
 
     Exit code: 0 if the store has a quorum (a working majority of members); 1 if it has none, if its leader was not
-    reached, or if another store has taken over its archive; 2 if the status could not be read.
+    reached, if its members' states differ, or if another store has taken over its archive; 2 if the status could not
+    be read.
     """
     from raft_actors.cluster.caller.lifecycle import KEEPER_TIMEOUT_S
     from raft_actors.cluster.caller.spreading import shared_machine

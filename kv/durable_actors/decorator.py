@@ -210,8 +210,8 @@ def once[F: Callable[..., Any]](*, by: str) -> Callable[[F], F]:
     method would run twice. With `once`, a second call with the same value returns the result of the first call, or
     raises `InvalidArgument` if its other arguments differ. That also holds if another method of the actor makes the
     call. When the first call is no longer among the last `keep_calls` (see `durable`), a repeat raises `Interrupted`
-    for at least 24 hours, and may run after that. A call that raised an exception runs again only if it had changed
-    nothing.
+    for at least 24 hours, and may run after that. A repeat also raises that error if `keep_bytes` has dropped the
+    result. A call that raised an exception runs again only if it had changed nothing.
 
     Like an `exclusive` method, the method runs alone.
 

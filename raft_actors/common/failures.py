@@ -62,7 +62,7 @@ class Failures:
     """
 
     def __init__(self, subject: str = "", clock_s: Callable[[], float] = time.monotonic) -> None:
-        """`subject` begins each log line, as in "group=jobs member=0"."""
+        """`subject` begins each log line, as in "store=jobs member=0"."""
         self._subject = subject
         self._clock_s = clock_s
         self._streaks: dict[str, _Streak] = {}

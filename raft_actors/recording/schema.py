@@ -318,7 +318,7 @@ EVENTS: Final = FrameSchema(
     columns=(
         _time("t_event", "when it happened", row_name="time"),
         _member("member", "whom it happened to; null: the store, or a durable actor"),
-        Column("kind", "state, role, term, leader, commit, snapshot, restart, config, error, ...", required=True),
+        Column("kind", "state, role, leader, snapshot, config, error, ...", required=True),
         _details("details", "what else is known; kind `leader` has `term`"),
     ),
 )

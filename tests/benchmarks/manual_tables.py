@@ -135,4 +135,4 @@ def kills_duration(results: Results) -> str:
 
 def _duration(sides: dict[str, list[Turn]]) -> str:
     ray_s, simulated_s = (short(sides[side][0]["results_s"]) for side in (simulation.RAY, simulation.ONE_SEED))
-    return f"From its start to its verdict, the command took {ray_s} s on Ray, and {simulated_s} s simulated."
+    return f"From its start to its verdict, the command took {ray_s} s on Ray, and {simulated_s} s in a simulation."

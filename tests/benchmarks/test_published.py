@@ -113,7 +113,7 @@ def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
     assert page.count("| fill | 7 | 2.00 | 1.00 | - | - |") == 2
     assert "| until a new leader is elected, on Ray | - | 800 |" in page
     assert "| 700 | 700 (- to -) |" in page
-    assert page.count("the command took 300 s on Ray, and 10 s simulated") == 2
+    assert page.count("the command took 300 s on Ray, and 10 s in a simulation") == 2
     assert "| 5 % loss | six workers share a lock: slowdown | 1.5 |" in page
     assert [name for name in runs if f"The conditions of {name}." not in tables] == []
     assert "No run is published" not in readme + page + tables

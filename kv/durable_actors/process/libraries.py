@@ -21,7 +21,7 @@ from raft_actors.network.actors import runtime_context
 
 OWN_ACTOR: Final = (
     "move the state into a named actor with @ray.remote and @kv.durable, and call that actor from here (see "
-    '"Ray Serve and Ray Data" in the guide to durable actors)'
+    '"Inside Ray Serve and Ray Data" in the rules of durable actors)'
 )
 
 

@@ -236,8 +236,8 @@ class ExpiringCalls(RememberedCalls):
         """Returns hashes only for `kv.once` calls.
 
         Ray may repeat a call days later to rebuild a large result that was lost. An ordinary durable actor keeps a hash
-        of each such call's id for ever, to reject that repeat. An entity needs no hash of a task id, because the repeat
-        was sent before the horizon."""
+        of the last `keep_large_calls` such ids, to reject that repeat. An entity needs no hash of a task id, because
+        the repeat was sent before the horizon."""
         once_calls = {call_id: ending for call_id, ending in endings.items() if _is_once_call(ending)}
         return super()._hashes_of_large(once_calls)
 
