@@ -34,7 +34,8 @@ from raft_actors.simulation.simulation import Simulation
 
 KEEPS_STATE: Final = (
     "{} differs from the first run before any fault, so kills would miss their crash points: keep no state between "
-    "runs, as in a global or a file, and create or reset it in the scenario instead"
+    "runs, as in a global or a file, and create or reset it in the scenario instead. Draw values with the module "
+    "random, and not with uuid4"
 )
 
 
@@ -144,6 +145,9 @@ def _search(
         effective.update(row["kind"] for row in rows)
         if is_crash and not rows:
             raise ConfigError(KEEPS_STATE.format(f"run {number}"))
+    # Kills are planned by time, so one may have hit a task that leftover state had sent down another path.
+    if tried_count and first_run(calm, AppliedCommands())[1].crash_points.keys() != outline.crash_points.keys():
+        raise ConfigError(KEEPS_STATE.format("a last run without faults"))
     faults = dict(effective.most_common())
     tried = {"runs": runs, "crash_points": len(crashes), "crash_points_tried": tried_count, "faults": faults}
     return tried | {"drivers_never_killed": sorted(outline.drivers)}

@@ -85,7 +85,7 @@ class TestCrashPoints:
 
         tried = explore(scenario, members=1, runs=10)
         assert (tried["crash_points"], tried["crash_points_tried"]) == (5, 5)
-        assert sorted(counts[1::2]) == [0, 1, 1, 2, 2]
+        assert sorted(counts[1:-1:2]) == [0, 1, 1, 2, 2]  # the first and the last run have no fault
 
     @pytest.mark.parametrize("is_async", [False, True])
     def test_they_take_half_of_the_runs_and_hit_each_line_first(self, is_async: bool) -> None:

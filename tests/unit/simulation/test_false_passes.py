@@ -18,6 +18,7 @@ import sys
 import tempfile
 import threading
 import time
+import uuid
 import zipfile
 from abc import ABC
 from collections.abc import Callable, Iterator
@@ -567,6 +568,24 @@ def test_a_kill_raises_no_exception_that_the_task_was_still_to_read() -> None:
         await asyncio.gather(fail(), kv.connect(timeout_s=None).aio.put("done", True), return_exceptions=True)
 
     assert explore(lambda sim: sim.gather(sim.task(worker)), members=1, runs=4)["faults"]["kill"]
+
+
+def test_kills_that_leftover_state_has_sent_elsewhere_do_not_count() -> None:
+    runs = itertools.count()
+
+    def work(is_done: bool) -> None:
+        store = kv.connect(timeout_s=None)
+        for _ in range(20 if is_done else 0):
+            store.get("done")
+        store.put(uuid.uuid4().hex, True)
+
+    def scenario(sim: Sim, *, keeps_state: bool) -> None:
+        sim.task(work, keeps_state and next(runs) > 0)
+        sim.sleep(1)
+
+    with pytest.raises(ConfigError, match="a last run without faults differs from the first"):
+        explore(functools.partial(scenario, keeps_state=True), members=1, runs=4)
+    assert explore(functools.partial(scenario, keeps_state=False), members=1, runs=4)["crash_points_tried"] == 2
 
 
 def test_the_audit_hook_outlives_its_module(tmp_path: Path) -> None:
