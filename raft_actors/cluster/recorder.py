@@ -147,7 +147,7 @@ class RunRecorder:
         self._injectors = itertools.count(1)
         self._open_faults = OpenFaults()
         self._has_ended = False
-        self._closing = threading.Lock()
+        self._closing, self._collecting = threading.Lock(), threading.Lock()
         self._stop = threading.Event()
         self._try_to_collect()  # a member records only after a first fetch, and the first operations need its rows
         self._thread = threading.Thread(target=self._collect_for_ever, name="collect", daemon=True)
@@ -243,6 +243,11 @@ class RunRecorder:
                 row = {"time": self._last_seen.pop(sender, seen_ns), "kind": "actor_last_seen", "details": details}
                 self._writer.record("events", row)
 
+    def collect_now(self) -> None:
+        """Fetches the members' new rows. The keeper calls this before it ends a member, whose rows would be lost."""
+        if not self._stop.is_set():  # otherwise `close` fetches them
+            self._try_to_collect(takes_samples=False)
+
     def close(self) -> str:
         """Fetches the members' last rows, completes the run and returns its directory.
 
@@ -297,9 +302,10 @@ class RunRecorder:
             self._sign_off_reaped_workers(time.monotonic() - LAST_SEEN_AFTER_S)
             self._try_to_collect()
 
-    def _try_to_collect(self) -> None:
+    def _try_to_collect(self, *, takes_samples: bool = True) -> None:
         try:
-            self._collect()
+            with self._collecting:
+                self._collect(takes_samples=takes_samples)
         except RayError:
             pass  # the next round retries
         except Exception:
@@ -309,7 +315,7 @@ class RunRecorder:
                 self._group,
             )
 
-    def _collect(self) -> None:
+    def _collect(self, *, takes_samples: bool) -> None:
         """Fetches each peer's new events, its own recorded rows and its status, and writes them to the run."""
         if self._open_faults and find_actor(faults_name(self._group)) is None:
             self._open_faults.note_injector_dead(self.now_ns())
@@ -325,7 +331,7 @@ class RunRecorder:
             if known is not None
         }
         asked_ns = self._writer.now_ns()  # taken now: a paused member delays reading the others' answers
-        statuses = {each: begin(peer, "status") for each, peer in peers.items()}
+        statuses = {each: begin(peer, "status") for each, peer in peers.items() if takes_samples}
         for member_id, found in answers_of(events, 1.0, ()).items():
             for event in found:
                 self._record_event(member_id, event)

@@ -57,6 +57,7 @@ from raft_actors.errors import ConfigError
 from raft_actors.network.actors import (
     answer_of,
     answers_of,
+    ask,
     begin,
     begin_named,
     create_or_find,
@@ -65,7 +66,7 @@ from raft_actors.network.actors import (
     members_with,
 )
 from raft_actors.network.head import ask_head
-from raft_actors.network.names import member_of, peer_name, server_name
+from raft_actors.network.names import member_of, peer_name, recorder_name, server_name
 from raft_actors.network.priority import with_priority_if_needed
 from raft_actors.network.ray_internals import method_options
 from raft_actors.peer.actor import CONCURRENCY_GROUPS, peer_actor_options
@@ -80,6 +81,7 @@ MEMBERSHIP_TIMEOUT_S: Final = 2.0
 KILL_TIMEOUT_S: Final = 5.0
 STATUS_TIMEOUT_S: Final = 1.0
 CHANGE_TIMEOUT_S: Final = 2.0
+COLLECT_TIMEOUT_S: Final = 2.0
 LEAVE_TIMEOUT_S: Final = 8.0
 """Seconds that a leaving member gets to transfer leadership and close its log."""
 CRASHES_WITHIN_S: Final = 20.0
@@ -486,10 +488,12 @@ class Actors:
 
     def end(self, member_id: MemberId, *, closes_log: bool = True) -> None:
         """Kills both actors permanently, which frees their names. With `closes_log`, the peer first shuts down cleanly
-        if it answers."""
+        if it answers, and the run's recorder fetches its last rows."""
         pair = self._pairs.pop(member_id, None)
         if pair is None:
             return
+        if closes_log and self._options.record_dir is not None:
+            ask(recorder_name(self._options.group), "collect_now", timeout_s=COLLECT_TIMEOUT_S)
         _end_all(pair.misplaced)
         self.crashes.forget(server_name(self._options.group, member_id))
         if pair.server is not None:

@@ -14,6 +14,10 @@ import ray
 
 from raft_actors import analysis, kv, simulate
 from raft_actors.analysis.stats.roles import spans_of
+from raft_actors.cluster import recorder
+from raft_actors.network.actors import find_actor
+from raft_actors.network.names import recorder_name
+from tests.support.cluster.world import PATIENCE_S, actors_of, eventually, leader_of
 from tests.support.repository.blocks import FAULTS_PAGE, each_block
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow_cluster, pytest.mark.usefixtures("ray_cluster")]
@@ -42,3 +46,19 @@ def test_the_run_on_ray_shows_the_same_changes(tmp_path: Path) -> None:
         span.state for member in range(4) for span in spans_of(run, member, run.ops["t_return"].max()) if span.end > 0
     }
     assert (real["gap_ms"] > 0).all()
+
+
+def test_a_removed_leaders_handover_is_recorded_without_a_periodic_fetch(tmp_path: Path, group_name: str) -> None:
+    def stop_fetching(actor: recorder.RunRecorder) -> None:
+        actor._stop.set()
+        actor._thread.join()
+        actor._stop.clear()
+
+    with kv.start(group_name, data_dir=str(tmp_path / "data"), record_dir=str(tmp_path / "runs")) as store:
+        store.put("a", 1, timeout_s=PATIENCE_S)
+    ray.get(find_actor(recorder_name(group_name)).__ray_call__.remote(stop_fetching), timeout=PATIENCE_S)
+    kv.membership(group_name).remove(old := leader_of(group_name), timeout_s=PATIENCE_S)
+    eventually(lambda: not any(name.endswith(f":{old}") for name in actors_of(group_name)))
+    kv.shutdown(group_name, delete_data=True)
+    (path,) = (tmp_path / "runs").iterdir()
+    assert analysis.unavailability(analysis.load_run(path))["kind"].tolist() == ["move_leader", "remove"]
