@@ -245,8 +245,9 @@ class RunRecorder:
 
     def collect_now(self) -> None:
         """Fetches the members' new rows. The keeper calls this before it ends a member, whose rows would be lost."""
-        if not self._stop.is_set():  # otherwise `close` fetches them
-            self._try_to_collect(takes_samples=False)
+        with self._collecting:
+            if not self._stop.is_set():  # otherwise `close` fetches them
+                self._collect(takes_samples=False)  # a sample right after the last would have meaningless rates
 
     def close(self) -> str:
         """Fetches the members' last rows, completes the run and returns its directory.
@@ -302,10 +303,10 @@ class RunRecorder:
             self._sign_off_reaped_workers(time.monotonic() - LAST_SEEN_AFTER_S)
             self._try_to_collect()
 
-    def _try_to_collect(self, *, takes_samples: bool = True) -> None:
+    def _try_to_collect(self) -> None:
         try:
             with self._collecting:
-                self._collect(takes_samples=takes_samples)
+                self._collect()
         except RayError:
             pass  # the next round retries
         except Exception:
@@ -315,7 +316,7 @@ class RunRecorder:
                 self._group,
             )
 
-    def _collect(self, *, takes_samples: bool) -> None:
+    def _collect(self, *, takes_samples: bool = True) -> None:
         """Fetches each peer's new events, its own recorded rows and its status, and writes them to the run."""
         if self._open_faults and find_actor(faults_name(self._group)) is None:
             self._open_faults.note_injector_dead(self.now_ns())
