@@ -102,7 +102,7 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
 
 def _note(event: str, arguments: tuple[Any, ...]) -> None:
     names = [os.fsdecode(each) for each in arguments if isinstance(each, str | bytes | os.PathLike)]
-    counts = {"": (is_own := _is_the_programs_own())}
+    counts = {"": (is_own := _is_the_programs_own(inspect.currentframe()))}
     if event == "sqlite3.connect":  # it takes a URI too, and may commit to a second file
         names = [name.removeprefix("file:").partition("?")[0] for name in names]
         counts |= {"-wal": is_own, "-journal": False, "-shm": False}
@@ -146,7 +146,8 @@ class FileWaits:
             self._wait()
         elif self._path and step.endswith("return") and self._task.now_us == self._turn_us:
             has_grown = _size_of(self._path) != self._size
-            if has_grown and not self._holds_lock() and _is_the_programs_own():
+            continuing = frame.f_back if step == "return" else frame  # Ray may have replaced `print` by its own
+            if has_grown and not self._holds_lock() and _is_the_programs_own(continuing):
                 self._wait()
 
     def _count(self, name: str, lock: object, caller: Any) -> None:
@@ -189,9 +190,9 @@ def _module_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def _is_the_programs_own() -> bool:
+def _is_the_programs_own(top: FrameType | None) -> bool:
     """False for the files of an import or of logging, and for ours and Ray's."""
-    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_globals is not globals())
+    frames = (frame for frame, _ in traceback.walk_stack(top) if frame.f_globals is not globals())
     modules = itertools.takewhile(lambda name: not name.startswith(("raft_actors.", "ray.")), map(_module_of, frames))
     packages = {name.partition(".")[0] for name in modules}
     is_own = bool(packages - sys.stdlib_module_names) or "concurrent" in packages  # as in `pool.submit(shutil.copy)`

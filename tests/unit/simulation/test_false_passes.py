@@ -33,6 +33,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 import ray
+from ray.experimental import tqdm_ray
 
 from raft_actors import ConfigError, Counterexample, explore, kv
 from raft_actors.simulation.explore import search, shrinking
@@ -465,12 +466,18 @@ class TestFiles:
         with pytest.raises(Counterexample, match="the file is empty"):
             explore(paying(tmp_path, work), members=1, runs=4)
 
-    def test_a_kill_finds_a_new_file_half_written(self, tmp_path: Path) -> None:
+    @pytest.mark.parametrize("write", [print, tqdm_ray.safe_print], ids=["Python's print", "Ray's print"])
+    def test_a_kill_finds_a_new_file_half_written(
+        self, write: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr("builtins.print", print)  # undoes what the first call of Ray's print sets up
+        monkeypatch.setattr(tqdm_ray, "_manager", None)
+
         def work(path: str, _: Book) -> None:
             assert not text_of(path), "the file is half written"
             with open(path, "w") as file:
-                print("payment", file=file, flush=True)
-                print("receipt", file=file)
+                write("payment", file=file, flush=True)
+                write("receipt", file=file)
 
         with pytest.raises(Counterexample, match="the file is half written"):
             explore(paying(tmp_path, work), members=1, runs=8)
