@@ -13,8 +13,6 @@ from typing import Final
 import msgpack
 
 from raft_actors._version import __version__
-from raft_actors.application import settings as application_settings
-from raft_actors.application.settings import ApplicationSettings, SessionLimits
 from raft_actors.client.limits import BATCH_FRAMING_BYTES, require_capacity_for_batches
 from raft_actors.common.checks import checked, typed
 from raft_actors.config import MIB, RECORD_BYTES_MAX, RaftConfig, check_record_bytes_max, require_positive
@@ -28,6 +26,8 @@ from raft_actors.kv.errors import (
 )
 from raft_actors.network.names import MIGRATION
 from raft_actors.protocol.codec import require_whole
+from raft_actors.server import settings as application_settings
+from raft_actors.server.settings import ApplicationSettings, SessionLimits
 
 # -- what a store allows ----------------------------------------------------------------------------------------------
 

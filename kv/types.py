@@ -19,13 +19,13 @@ TYPE_CHECKING = False  # not imported, because `typing` needs the standard libra
 
 # These names are imported on first use, so that an annotation loads only the class that it names.
 if TYPE_CHECKING:
+    from raft_actors.addons.durable_actors.admin.listing import DurableState as DurableState
+    from raft_actors.addons.durable_actors.entities.caller.handles import AsyncEntities as AsyncEntities
+    from raft_actors.addons.durable_actors.entities.caller.handles import Entities as Entities
+    from raft_actors.addons.durable_actors.entities.caller.handles import Entity as Entity
+    from raft_actors.addons.durable_actors.entities.caller.handles import EntityMethod as EntityMethod
     from raft_actors.client.spans import Span as Span
     from raft_actors.client.timeouts import UseDefault as UseDefault
-    from raft_actors.kv.durable_actors.admin.listing import DurableState as DurableState
-    from raft_actors.kv.durable_actors.entities.caller.handles import AsyncEntities as AsyncEntities
-    from raft_actors.kv.durable_actors.entities.caller.handles import Entities as Entities
-    from raft_actors.kv.durable_actors.entities.caller.handles import Entity as Entity
-    from raft_actors.kv.durable_actors.entities.caller.handles import EntityMethod as EntityMethod
     from raft_actors.kv.lifecycle import Status as Status
     from raft_actors.kv.protocol.commands import ConditionKind as ConditionKind
     from raft_actors.kv.protocol.conditions import Condition as Condition

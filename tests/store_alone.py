@@ -20,7 +20,7 @@ from typing import Final
 from tests.campaigns.mutants.scratch import scratch_copy
 
 PARTS: Final = {
-    "kv/durable_actors": "raft_actors.kv.durable_actors",
+    "raft_actors/addons/durable_actors": "raft_actors.addons.durable_actors",
     "raft_actors/optuna": "raft_actors.optuna",
     "raft_actors/serve": "raft_actors.serve",
 }

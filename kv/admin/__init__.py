@@ -22,6 +22,11 @@ from raft_actors._exports import lazy_exports
 
 # These names are imported on first use, so that the functions for archives load without Ray.
 if TYPE_CHECKING:
+    from raft_actors.addons.durable_actors.admin.copying import copy_durable as copy_durable
+    from raft_actors.addons.durable_actors.admin.repairing import DurableMessage as DurableMessage
+    from raft_actors.addons.durable_actors.admin.repairing import list_messages as list_messages
+    from raft_actors.addons.durable_actors.admin.repairing import remove_message as remove_message
+    from raft_actors.addons.durable_actors.admin.repairing import repeat_message as repeat_message
     from raft_actors.kv.admin.archives import ArchiveOwner as ArchiveOwner
     from raft_actors.kv.admin.archives import ArchivePoint as ArchivePoint
     from raft_actors.kv.admin.archives import ArchiveReport as ArchiveReport
@@ -34,10 +39,5 @@ if TYPE_CHECKING:
     from raft_actors.kv.admin.backup import recover_from_archive as recover_from_archive
     from raft_actors.kv.admin.backup import restore_snapshot as restore_snapshot
     from raft_actors.kv.admin.backup import save_snapshot as save_snapshot
-    from raft_actors.kv.durable_actors.admin.copying import copy_durable as copy_durable
-    from raft_actors.kv.durable_actors.admin.repairing import DurableMessage as DurableMessage
-    from raft_actors.kv.durable_actors.admin.repairing import list_messages as list_messages
-    from raft_actors.kv.durable_actors.admin.repairing import remove_message as remove_message
-    from raft_actors.kv.durable_actors.admin.repairing import repeat_message as repeat_message
 else:
     __getattr__, __dir__, __all__ = lazy_exports(globals())

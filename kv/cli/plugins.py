@@ -24,7 +24,7 @@ class Section(NamedTuple):
 
 
 PACKAGES: Final[Mapping[str, Section]] = {
-    "raft_actors.kv.durable_actors.cli": Section(
+    "raft_actors.addons.durable_actors.cli": Section(
         "Durable actors",
         {
             "actors": "List the durable actors.",

@@ -1,6 +1,6 @@
 """Pickles the values of the store and of durable actors, so that another job or a later release can load them.
 
-Start with pickles.py. kv/protocol/values.py and kv/durable_actors call its `dumps` and `loads`.
+Start with pickles.py. kv/protocol/values.py and raft_actors/addons/durable_actors call its `dumps` and `loads`.
 
 - pickles.py: the pickler and the unpickler, which store a class of the user's script by its name and its definition.
 - classes.py: finds the reader's class for a stored name. class_builder.py: loads a stored class definition.

@@ -2,7 +2,7 @@
 
 For example, a `kv.Client` sends a put to the leader's server:
 
-1. `Server.submit` (raft_actors/application/server.py) proposes the command to the peer, as a log entry.
+1. `Server.submit` (raft_actors/server/server.py) proposes the command to the peer, as a log entry.
 2. When a majority has the entry on disk, each member's peer sends it to its server's `apply_entries`.
 3. `KVMachine._put` (machine.py) writes the key. The leader's server then answers the client with the new version.
 
@@ -20,10 +20,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from raft_actors.application import settings as application_settings
-from raft_actors.application.actor import ApplicationActor
-from raft_actors.application.machine import Succession
-from raft_actors.application.settings import HostLimits
 from raft_actors.client.operation import ClientSession, Request
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, DiskFull, IncompatibleVersion, LogFull, OperationError, Superseded
@@ -52,6 +48,10 @@ from raft_actors.protocol.client_messages import (
 )
 from raft_actors.protocol.codec import Malformed, split_fragments
 from raft_actors.protocol.rejections import MachineStopped
+from raft_actors.server import settings as application_settings
+from raft_actors.server.actor import ApplicationActor
+from raft_actors.server.machine import Succession
+from raft_actors.server.settings import HostLimits
 
 
 class KVServer(ApplicationActor):

@@ -20,7 +20,6 @@ from itertools import chain
 from typing import Final
 from weakref import ReferenceType, ref
 
-from raft_actors.application.frozen import Frozen, SortedKeys
 from raft_actors.kv.config import STATE_BYTES_LARGEST
 from raft_actors.kv.errors import HISTORY_GONE, STORE_FULL
 from raft_actors.kv.protocol.encoded import INTERNAL, Rope
@@ -39,6 +38,7 @@ from raft_actors.kv.server.key_records import (
 )
 from raft_actors.kv.server.leases import LeaseTable
 from raft_actors.kv.server.past import KeyView, Past, PastView
+from raft_actors.server.frozen import Frozen, SortedKeys
 
 NUMBER_MAX: Final = 2**53 - 1
 """The highest write number that `skip` jumps to. Larger ones are not exact as floats, as in JavaScript and pandas."""

@@ -19,8 +19,8 @@ from collections.abc import Iterator
 from itertools import groupby, takewhile
 from typing import Final, Protocol
 
-from raft_actors.application.frozen import SortedKeys
 from raft_actors.kv.protocol.encoded import Rope
+from raft_actors.server.frozen import SortedKeys
 
 BYTES_MAX: Final = 16 * 1024 * 1024
 """Limit on the memory of the replaced values, in bytes."""

@@ -20,7 +20,6 @@ from itertools import chain, compress, pairwise
 from operator import itemgetter, lt
 from typing import Any, Final
 
-from raft_actors.application.frozen import BLOCK_KEYS_MAX
 from raft_actors.errors import ConfigError, IncompatibleVersion
 from raft_actors.kv.config import Limits, decode_settings
 from raft_actors.kv.protocol import names
@@ -43,6 +42,7 @@ from raft_actors.kv.server.names import parse_settings
 from raft_actors.kv.server.queue_entries import is_well_formed
 from raft_actors.kv.server.rate_limits import LIMITERS_MAX, TokenBucket, parse_overflow
 from raft_actors.protocol.codec import FieldReader, Malformed, bytes_head, pack_byte_fields
+from raft_actors.server.frozen import BLOCK_KEYS_MAX
 
 SNAPSHOT_FORMAT: Final = "raft-actors kv 4"
 FRAGMENT_BYTES_MAX: Final = 256 * 1024

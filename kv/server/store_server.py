@@ -10,10 +10,6 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import Final, cast
 
-from raft_actors.application.machine import MachineSource, StateMachine
-from raft_actors.application.ports import ServerPorts
-from raft_actors.application.server import CALLS_MAX, Server
-from raft_actors.application.settings import HostLimits
 from raft_actors.common.failures import Failures
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError
@@ -25,6 +21,10 @@ from raft_actors.kv.server.machine import KVMachine
 from raft_actors.protocol.application_messages import Apply, ApplyAnswer, ArchiveState
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
 from raft_actors.protocol.frames import IpcKind
+from raft_actors.server.machine import MachineSource, StateMachine
+from raft_actors.server.ports import ServerPorts
+from raft_actors.server.server import CALLS_MAX, Server
+from raft_actors.server.settings import HostLimits
 from raft_actors.sockets.client_listener import Method, Reply
 
 WATCHERS_MAX: Final = CALLS_MAX // 2

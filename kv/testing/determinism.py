@@ -20,13 +20,13 @@ from typing import Final
 
 import cloudpickle
 
-from raft_actors.application.machine import StateMachine
 from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import TIME_LIMIT, checked
 from raft_actors.common.clock import TimeLimit
 from raft_actors.common.signatures import annotation_advice
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.testing.machine_runs import LOADING, Answers, EntryStart, MachineOutcome, MachinePlan
+from raft_actors.server.machine import StateMachine
 
 PROGRAM: Final = (
     "import sys; sys.path[:] = sys.argv[3:]; from raft_actors.kv.testing.machine_runs import main; main(*sys.argv[1:3])"

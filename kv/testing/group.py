@@ -17,10 +17,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from raft_actors.application.applier import Applier
-from raft_actors.application.machine import StateMachine
-from raft_actors.application.proposals import Proposal
-from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
 from raft_actors.client.route import Servers
 from raft_actors.common.clock import monotonic_ms
 from raft_actors.core.entries import Command, Entry, Noop, Payload
@@ -37,6 +33,10 @@ from raft_actors.protocol.client_messages import (
     from_cluster,
 )
 from raft_actors.protocol.codec import join_fragments
+from raft_actors.server.applier import Applier
+from raft_actors.server.machine import StateMachine
+from raft_actors.server.proposals import Proposal
+from raft_actors.server.settings import HostLimits, SessionLimits, Ticket
 
 EPOCH: Final = Epoch(bytes(16))
 """Identifies an applier's attachment to its peer. These appliers attach only once, so one value serves them all."""

@@ -16,8 +16,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raft_actors.application.machine import BatchMachine, create_machine
 from raft_actors.kv.testing.shifted_clock import shift_clock
+from raft_actors.server.machine import BatchMachine, create_machine
 
 Answers: TypeAlias = dict[str, bytes | str]
 """By the description of a call: its result, or the class of the exception that a query raised."""

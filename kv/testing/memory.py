@@ -7,7 +7,6 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from raft_actors.application.settings import HostLimits
 from raft_actors.client.sender import GroupClient
 from raft_actors.common.checks import checked, typed
 from raft_actors.common.clock import monotonic_ms
@@ -23,6 +22,7 @@ from raft_actors.kv.testing.clock import ManualClock
 from raft_actors.kv.testing.group import NO_DEADLINE_MS, MemoryGroup, MemoryServers
 from raft_actors.network.names import check_group
 from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.server.settings import HostLimits
 
 EXPIRE_S: Final = 0.25
 """Real seconds between checks for idle watchers. They need regular answers, or they conclude that the store is silent.

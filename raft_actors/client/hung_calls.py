@@ -1,6 +1,6 @@
 """Finds out whether a method of a user's class hangs, so that a caller's timeout can name it.
 
-A server whose method hangs answers no call. Its peer knows the method and the line (application/watchdog.py). So while
+A server whose method hangs answers no call. Its peer knows the method and the line (server/watchdog.py). So while
 calls go unanswered, a thread asks the peers. The answer is ready at a caller's deadline, and delays no caller.
 """
 

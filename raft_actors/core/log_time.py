@@ -14,7 +14,7 @@ a lease that expires while its holder cannot renew it, and a dead holder's lease
 - *Time that is needed is logged.* While something is due, the leader of an idle store appends an empty entry every
   `KEPT_MS`: the next leader may have heard nothing from it, and then knows only the log. (Time stands still only if
   every leadership is shorter than that, and each new leader heard nothing from its predecessor.) An orderly shutdown
-  logs the time once more (application/actor.py).
+  logs the time once more (server/actor.py).
 - *A gap between two clock readings counts for at most `election_timeout_ms_min`.* Four or more heartbeats fall in that
   time, so a longer gap means that the leader was paused or not serving. This covers a pause of the leader alone, of a
   single-member group, and of all members together: after such a pause the leader may process a majority's replies

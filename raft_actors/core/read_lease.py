@@ -1,6 +1,6 @@
 """Read leases: for half a second the leader may answer reads without asking a majority.
 
-The leader's server holds the lease (raft_actors/application/reads.py). reads.py grants leases. This file tracks when
+The leader's server holds the lease (raft_actors/server/reads.py). reads.py grants leases. This file tracks when
 they end, and which commits must wait until then. These are the only rules whose safety rests on clocks. The store's key
 leases are unrelated.
 

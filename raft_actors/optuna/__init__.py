@@ -7,8 +7,8 @@ Example:
     study = optuna.create_study(study_name="search", storage=storage, load_if_exists=True)
 """
 
+from raft_actors.addons.optuna.journal import JournalBackend
 from raft_actors.errors import ConfigError, IncompatibleVersion, OperationError
 from raft_actors.kv.errors import HistoryGone
-from raft_actors.optuna.journal import JournalBackend
 
 __all__ = ["ConfigError", "HistoryGone", "IncompatibleVersion", "JournalBackend", "OperationError"]

@@ -109,7 +109,7 @@ class Attached:
 
     cluster_id: ClusterId
     settings: bytes
-    """Core's `Genesis.settings`; see application/settings.py."""
+    """Core's `Genesis.settings`; see server/settings.py."""
     first_index: LogIndex
     """`applied_index + 1` if the server can keep its state; otherwise 1, and it starts over."""
     directory_id: DirectoryId

@@ -19,6 +19,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raft_actors._exports import lazy_exports
+from raft_actors.addons.serve.autoscaling import QueueLengthPolicy as QueueLengthPolicy
+from raft_actors.addons.serve.config import AdapterConfig as AdapterConfig
+from raft_actors.addons.serve.errors import ResultDropped as ResultDropped
+from raft_actors.addons.serve.errors import TaskFailed as TaskFailed
+from raft_actors.addons.serve.errors import TaskUnprocessable as TaskUnprocessable
 from raft_actors.errors import AlreadyExists as AlreadyExists
 from raft_actors.errors import ConfigError as ConfigError
 from raft_actors.errors import NotFound as NotFound
@@ -29,13 +34,8 @@ from raft_actors.kv.errors import SizeLimitExceeded as SizeLimitExceeded
 from raft_actors.kv.errors import StoreFull as StoreFull
 from raft_actors.kv.errors import TypeMismatch as TypeMismatch
 from raft_actors.kv.errors import ValueUnreadable as ValueUnreadable
-from raft_actors.serve.autoscaling import QueueLengthPolicy as QueueLengthPolicy
-from raft_actors.serve.config import AdapterConfig as AdapterConfig
-from raft_actors.serve.errors import ResultDropped as ResultDropped
-from raft_actors.serve.errors import TaskFailed as TaskFailed
-from raft_actors.serve.errors import TaskUnprocessable as TaskUnprocessable
 
 if TYPE_CHECKING:
-    from raft_actors.serve.adapter import Adapter as Adapter
+    from raft_actors.addons.serve.adapter import Adapter as Adapter
 else:
     __getattr__, __dir__, __all__ = lazy_exports(globals())

@@ -19,13 +19,6 @@ from typing import Any, ClassVar, Final, TypedDict
 
 import ray
 
-from raft_actors.application.applier import Applier
-from raft_actors.application.machine import MachineSource, Succession
-from raft_actors.application.peer_link import PeerConnector, PeerEnd, PeerLink
-from raft_actors.application.server import CALLS_MAX, Server
-from raft_actors.application.settings import HostLimits, decode_settings
-from raft_actors.application.snapshot_transfer import SnapshotTransfer
-from raft_actors.application.watchdog import Watchdog
 from raft_actors.common.clock import COUNTS_SLEEP, lease_clock_ms, monotonic_ms
 from raft_actors.common.failures import Failures
 from raft_actors.common.process import (
@@ -54,6 +47,13 @@ from raft_actors.protocol.frames import IpcKind
 from raft_actors.protocol.slices import Slice
 from raft_actors.recording.schema import STALL_MS_MIN
 from raft_actors.relay.relayed_calls import RelayedCalls
+from raft_actors.server.applier import Applier
+from raft_actors.server.machine import MachineSource, Succession
+from raft_actors.server.peer_link import PeerConnector, PeerEnd, PeerLink
+from raft_actors.server.server import CALLS_MAX, Server
+from raft_actors.server.settings import HostLimits, decode_settings
+from raft_actors.server.snapshot_transfer import SnapshotTransfer
+from raft_actors.server.watchdog import Watchdog
 from raft_actors.sockets.client_listener import ClientListener, Method, Reply
 
 HOLDS_MAX: Final = CALLS_MAX // 4

@@ -23,19 +23,6 @@ from typing import Final
 
 from xxhash import xxh3_128
 
-from raft_actors.application.machine import BatchMachine, StateMachine, contained
-from raft_actors.application.proposals import EndedAttempts, Proposal, Proposals
-from raft_actors.application.reads import ReadLease, Reads
-from raft_actors.application.sessions import Sessions
-from raft_actors.application.settings import (
-    HASH_POINT_INTERVAL,
-    HASH_POINT_PERIOD_MS,
-    HostLimits,
-    SessionLimits,
-    Ticket,
-)
-from raft_actors.application.slow_calls import SlowCalls
-from raft_actors.application.versions import VERSION_MAX, Versions
 from raft_actors.core.entries import Command, Configuration, Entry, Noop, Payload
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, LogIndex, Term
 from raft_actors.errors import RaftActorsError
@@ -55,6 +42,19 @@ from raft_actors.protocol.application_messages import (
 from raft_actors.protocol.batches import encode_outcomes, split_batches, tagged_version
 from raft_actors.protocol.client_messages import Answer, Attempt, QueryAnswer, QueryDone, QueryFailed, Unknown
 from raft_actors.protocol.codec import COUNT_MAX, FieldReader, Malformed, bad_snapshot, join_fragments, pack_fields
+from raft_actors.server.machine import BatchMachine, StateMachine, contained
+from raft_actors.server.proposals import EndedAttempts, Proposal, Proposals
+from raft_actors.server.reads import ReadLease, Reads
+from raft_actors.server.sessions import Sessions
+from raft_actors.server.settings import (
+    HASH_POINT_INTERVAL,
+    HASH_POINT_PERIOD_MS,
+    HostLimits,
+    SessionLimits,
+    Ticket,
+)
+from raft_actors.server.slow_calls import SlowCalls
+from raft_actors.server.versions import VERSION_MAX, Versions
 
 STATE_HASH_BYTES: Final = 16
 BEGINNING: Final = bytes(STATE_HASH_BYTES)

@@ -24,8 +24,6 @@ from typing import Any, Final, cast
 import psutil
 from ray.exceptions import RayError
 
-from raft_actors.application.proposals import Proposal
-from raft_actors.application.server import Server
 from raft_actors.common.process import keep_from_forks
 from raft_actors.common.retry import Backoff
 from raft_actors.common.system import connect, remote_pid, same_user
@@ -39,6 +37,8 @@ from raft_actors.protocol.codec import Malformed, version_mismatch
 from raft_actors.protocol.frames import PROPOSE_KINDS, FrameReader, IpcFrame, IpcKind, encode_frame
 from raft_actors.protocol.peer_messages import PeerEnded, encode_ended
 from raft_actors.protocol.slices import Slice
+from raft_actors.server.proposals import Proposal
+from raft_actors.server.server import Server
 
 ITERATION_S: Final = 0.02
 """Seconds of applying after which the event loop's other work may run. An entry is never interrupted."""

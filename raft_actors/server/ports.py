@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Protocol
 
-from raft_actors.application.applier import Applier
-from raft_actors.application.proposals import Proposal
-from raft_actors.application.reads import Known
-from raft_actors.application.snapshot_sender import SliceReceiver, SnapshotSender
 from raft_actors.core.types import LogIndex
 from raft_actors.protocol import application_messages
+from raft_actors.server.applier import Applier
+from raft_actors.server.proposals import Proposal
+from raft_actors.server.reads import Known
+from raft_actors.server.snapshot_sender import SliceReceiver, SnapshotSender
 
 
 class FutureLike(Protocol):

@@ -34,8 +34,6 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, TypeAlias
 
-from raft_actors.application.pipeline import Pipeline
-from raft_actors.application.settings import HostLimits, Ticket
 from raft_actors.core.types import LogIndex, Term, WriteClass
 from raft_actors.protocol.application_messages import NotLeader, Overloaded, ProposeRejection
 from raft_actors.protocol.batches import (
@@ -49,6 +47,8 @@ from raft_actors.protocol.batches import (
     version_tag,
 )
 from raft_actors.protocol.client_messages import Answer, Attempt, AttemptKey, Done, TooLarge, Unknown
+from raft_actors.server.pipeline import Pipeline
+from raft_actors.server.settings import HostLimits, Ticket
 
 DEADLINE: Final = Unknown(why="not known to be applied within the time given")
 DUPLICATE: Final = Unknown(why="a late duplicate of an attempt that was answered before")

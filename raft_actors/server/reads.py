@@ -13,11 +13,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
-from raft_actors.application.settings import HostLimits, Ticket
 from raft_actors.core.entries import READ_LEASE_MS
 from raft_actors.core.types import LogIndex
 from raft_actors.protocol.application_messages import NotLeader, Overloaded, ReadAnswer, ReadAt
 from raft_actors.protocol.client_messages import Query, QueryAnswer, QueryDone, Unknown
+from raft_actors.server.settings import HostLimits, Ticket
 
 READ_DEADLINE: Final = Unknown(why="this member did not apply the entries that the query must see in time")
 SLOW_QUERY_S: Final = 0.01

@@ -38,19 +38,6 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
-from raft_actors.application.applier import ApplicationStopped, Applier
-from raft_actors.application.callers import RecentCallers
-from raft_actors.application.flushes import HOLD_MS, Flushes
-from raft_actors.application.gate import GAP_S_MIN, Gate
-from raft_actors.application.machine import MachineSource, StateMachine, create_machine
-from raft_actors.application.ports import Cancellable, FutureLike, LinkToPeer, ServerPorts, settle
-from raft_actors.application.proposals import EndedAttempts
-from raft_actors.application.reads import Known, ReadRounds, SlowAnswers
-from raft_actors.application.settings import HostLimits, Ticket, decode_settings
-from raft_actors.application.slow_attempts import SlowAttempts
-from raft_actors.application.slow_calls import SlowCalls
-from raft_actors.application.snapshot_sender import SliceReceiver
-from raft_actors.application.versions import versions_of
 from raft_actors.common.failures import FORGET_S, SUCCESSOR_S, Failures, describe
 from raft_actors.common.process import RequestTimes
 from raft_actors.common.retry import Backoff
@@ -76,6 +63,19 @@ from raft_actors.protocol.client_messages import (
 from raft_actors.protocol.codec import Codec, Malformed
 from raft_actors.protocol.frames import IpcKind
 from raft_actors.protocol.rejections import MachineStopped
+from raft_actors.server.applier import ApplicationStopped, Applier
+from raft_actors.server.callers import RecentCallers
+from raft_actors.server.flushes import HOLD_MS, Flushes
+from raft_actors.server.gate import GAP_S_MIN, Gate
+from raft_actors.server.machine import MachineSource, StateMachine, create_machine
+from raft_actors.server.ports import Cancellable, FutureLike, LinkToPeer, ServerPorts, settle
+from raft_actors.server.proposals import EndedAttempts
+from raft_actors.server.reads import Known, ReadRounds, SlowAnswers
+from raft_actors.server.settings import HostLimits, Ticket, decode_settings
+from raft_actors.server.slow_attempts import SlowAttempts
+from raft_actors.server.slow_calls import SlowCalls
+from raft_actors.server.snapshot_sender import SliceReceiver
+from raft_actors.server.versions import versions_of
 from raft_actors.sockets.client_listener import Method, Reply
 
 LOG: Final = logging.getLogger("raft_actors.application")

@@ -40,8 +40,6 @@ from itertools import groupby
 from typing import Final, NamedTuple, TypeAlias
 from weakref import ReferenceType, ref
 
-from raft_actors.application.frozen import Frozen, SortedKeys
-from raft_actors.application.settings import SessionLimits
 from raft_actors.protocol.batches import (
     CLIENT_ID_BYTES,
     NO_SESSION,
@@ -57,6 +55,8 @@ from raft_actors.protocol.batches import (
     checksum_commands,
 )
 from raft_actors.protocol.codec import FieldReader, bad_snapshot, join_fragments, split_fragments
+from raft_actors.server.frozen import Frozen, SortedKeys
+from raft_actors.server.settings import SessionLimits
 
 Run: TypeAlias = Callable[[list[bytes]], bytes]
 """Applies these commands, one or more, and returns their results as fragments."""

@@ -15,10 +15,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
-from raft_actors.application.applier import Applier, MachineFailed
-from raft_actors.application.slow_calls import SlowCalls
 from raft_actors.protocol.application_messages import SNAPSHOT_RAISED, AskSlice, SliceRejected
 from raft_actors.protocol.slices import Slice, StateSlicer
+from raft_actors.server.applier import Applier, MachineFailed
+from raft_actors.server.slow_calls import SlowCalls
 
 LOG: Final = logging.getLogger("raft_actors.application")
 

@@ -16,16 +16,16 @@ from typing import Any, Final
 import ray
 from ray.exceptions import RayError
 
-from raft_actors.application.applier import Applier
-from raft_actors.application.snapshot_download import SLICE_TIMEOUT_S, SnapshotDownload, snapshot_gone
-from raft_actors.application.snapshot_sender import SLICE_S_MAX, OutgoingSnapshot, SliceReceiver, SnapshotSender
-from raft_actors.application.watchdog import Watchdog
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.network.head import check_head
 from raft_actors.network.names import NAMESPACE, peer_name
 from raft_actors.network.object_store import GET_TIMEOUT_S, share, shared
 from raft_actors.protocol.application_messages import AskSlice, Restore
 from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, SLICE_REQUEST, Slice, SliceRequest
+from raft_actors.server.applier import Applier
+from raft_actors.server.snapshot_download import SLICE_TIMEOUT_S, SnapshotDownload, snapshot_gone
+from raft_actors.server.snapshot_sender import SLICE_S_MAX, OutgoingSnapshot, SliceReceiver, SnapshotSender
+from raft_actors.server.watchdog import Watchdog
 
 STEP_S: Final = 0.001
 """How long reading a state may block the event loop at a time."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
-from raft_actors.application.applier import Applier
 from raft_actors.faults.model.rules import Message, Part
+from raft_actors.server.applier import Applier
 from raft_actors.simulation.durations import draw_us
 from raft_actors.simulation.member.member import SimulatedMember
 from raft_actors.simulation.member.server import ServerProcess

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from random import Random
 
-from raft_actors.application.machine import MachineSource
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, MemberId
 from raft_actors.faults.model.plan import Plan
 from raft_actors.peer.status import PeerState
 from raft_actors.protocol.entries import cluster_id_of
+from raft_actors.server.machine import MachineSource
 from raft_actors.simulation.client_calls import ClientCall
 from raft_actors.simulation.disks import DiskSyncs
 from raft_actors.simulation.durations import Durations

@@ -20,7 +20,6 @@ from random import Random
 from typing import Final
 
 from raft_actors import kv
-from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.archive.bucket import Listed, complete
 from raft_actors.archive.uploader import Uploader
 from raft_actors.archive.uploading.inputs import Context, EndCheck
@@ -35,6 +34,7 @@ from raft_actors.kv.testing.group import MemoryGroup
 from raft_actors.protocol.application_messages import Provenance
 from raft_actors.protocol.batches import Batch, ClientId, encode_batch, join_batches
 from raft_actors.protocol.entries import cluster_id_of
+from raft_actors.server.settings import ApplicationSettings, SessionLimits, encode_settings
 from tests.benchmarks.distant_bucket import distant_bucket
 from tests.benchmarks.shapes.side import main, wait_until_calm
 from tests.support.archive import rig

@@ -21,9 +21,9 @@ from typing import Any, Final
 import ray
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.monitoring.metrics import ActorMetrics
+from raft_actors.addons.durable_actors.wrapping.wrappers import instance_of
 from raft_actors.client.operation_rows import Records
-from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics
-from raft_actors.kv.durable_actors.wrapping.wrappers import instance_of
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.benchmarks.figures import Figure
 from tests.benchmarks.shapes.callers import awaited_loop, blocking_loop

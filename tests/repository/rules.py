@@ -18,10 +18,10 @@ from tests.support.repository.sources import Source, Sources, module_name
 
 IMPURE = (
     "kv/server/actor.py",
-    "raft_actors/application/actor.py",
-    "raft_actors/application/snapshot_transfer.py",
-    "raft_actors/application/peer_link.py",
-    "raft_actors/application/watchdog.py",
+    "raft_actors/server/actor.py",
+    "raft_actors/server/snapshot_transfer.py",
+    "raft_actors/server/peer_link.py",
+    "raft_actors/server/watchdog.py",
 )
 """Exceptions to `PURE`: these files use Ray or the application's event loop."""
 
@@ -46,7 +46,7 @@ PURE = (
     "raft_actors/network/pending.py",
     "raft_actors/faults/fault_log.py",
     "raft_actors/faults/lasting.py",
-    "raft_actors/application/*",
+    "raft_actors/server/*",
     *(
         f"raft_actors/peer/{name}.py"
         for name in ("daemons/attachment", "disk/schedule", "slice_server", "replication/timers")
@@ -120,12 +120,12 @@ BANS = (
         # A simulation copies the values of its own process.
         allowed_in=(
             "kv/cli/bench_seeds.py",
-            "kv/durable_actors/entities/rows.py",
+            "raft_actors/addons/durable_actors/entities/rows.py",
             "kv/pickling/pickles.py",
             "kv/testing/determinism.py",
             "kv/testing/machine_runs.py",
-            "kv/durable_actors/survival/driver.py",
-            "kv/durable_actors/survival/runs.py",
+            "raft_actors/addons/durable_actors/survival/driver.py",
+            "raft_actors/addons/durable_actors/survival/runs.py",
             "raft_actors/cluster/caller/ray_client.py",
             "raft_actors/simulation/ray_calls/objects.py",
             "raft_actors/cluster/shipping/job_environment.py",
@@ -173,7 +173,7 @@ BANS = (
         names=("print",),
         instead="use logging, or return it; only the command line prints",
         # A crash test prints its progress.
-        allowed_in=("kv/cli/*", "analysis/__main__.py", "kv/durable_actors/survival/assertion.py"),
+        allowed_in=("kv/cli/*", "analysis/__main__.py", "raft_actors/addons/durable_actors/survival/assertion.py"),
     ),
     Ban(
         names=("importlib.import_module", "__import__"),
@@ -212,7 +212,7 @@ def matches_name(name: str, patterns: tuple[str, ...]) -> bool:
 
 
 CLIENT_FILES = ("kv/client.py", "kv/recipes/transaction.py", "kv/recipes/watch.py")
-STORE_BOUNDARY = "kv/durable_actors/store.py"
+STORE_BOUNDARY = "raft_actors/addons/durable_actors/store.py"
 
 
 def private_uses_of_the_client(sources: Sources) -> Iterator[str]:
@@ -223,7 +223,7 @@ def private_uses_of_the_client(sources: Sources) -> Iterator[str]:
     members |= {node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}
     private = {name for name in members if name.startswith("_") and not name.endswith("__")}
     for file in sources.files:
-        if file.path.startswith("kv/durable_actors/") and file.path != STORE_BOUNDARY:
+        if file.path.startswith("raft_actors/addons/durable_actors/") and file.path != STORE_BOUNDARY:
             for node in file.nodes:
                 if isinstance(node, ast.Attribute) and node.attr in private and not _is_own_member(node):
                     yield f"{file.path}:{node.lineno}: {ast.unparse(node)} is private; wrap it in {STORE_BOUNDARY}"
@@ -250,7 +250,7 @@ a handle, `ray.kill` and `ray.cancel` return at once."""
 BOUNDS_THE_HEAD = ("ask_head", "create_or_find", "Head")
 
 WAITS_FOR_THE_HEAD = (
-    "raft_actors/application/snapshot_transfer.py",
+    "raft_actors/server/snapshot_transfer.py",
     "raft_actors/faults/process_faults.py",
 )
 """Files that may block on the head: they run only in a server or in the injector, where no public call waits."""

@@ -18,8 +18,8 @@ import pytest
 
 import raft_actors
 from raft_actors import analysis, faults, kv, serve
+from raft_actors.addons.durable_actors import store
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors import store
 from tests.support.repository.blocks import DOCS
 
 PACKAGES = [raft_actors, kv, kv.admin, kv.errors, kv.types, analysis, faults]

@@ -26,7 +26,7 @@ WITHOUT_RAY = (
     "raft_actors.relay.relayed_calls",
     "raft_actors.sockets.*",
     "raft_actors.storage.*",
-    "raft_actors.application.*",
+    "raft_actors.server.*",
     "raft_actors.recording.*",
     "raft_actors.kv",
     "raft_actors.kv.protocol.commands",
@@ -36,8 +36,8 @@ WITHOUT_RAY = (
     "raft_actors.kv.types",
     "raft_actors.kv.server.machine",
 )
-WITH_RAY = tuple(f"raft_actors/application/{name}.py" for name in ("actor", "peer_link", "snapshot_transfer"))
-NEEDS_SERVE = "raft_actors.serve.adapter"
+WITH_RAY = tuple(f"raft_actors/server/{name}.py" for name in ("actor", "peer_link", "snapshot_transfer"))
+NEEDS_SERVE = "raft_actors.addons.serve.adapter"
 
 
 def run(code: str, *first_on_path: Path) -> subprocess.CompletedProcess[str]:

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from raft_actors.addons.durable_actors.monitoring.metrics import ACTOR_METRICS, COLLECTION_METRICS
 from raft_actors.cluster.keeper.metrics import METRICS
-from raft_actors.kv.durable_actors.monitoring.metrics import ACTOR_METRICS, COLLECTION_METRICS
 from tests.support.cluster.metrics import labels_by_name
 
 MONITORING = Path(__file__).resolve().parents[2] / "docs" / "monitoring"

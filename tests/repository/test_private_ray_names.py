@@ -11,7 +11,7 @@ from tests.support.repository.sources import Source, Sources, parse
 
 HOMES = (
     *(f"raft_actors/network/{part}_internals.py" for part in ("ray", "cli", "local_ray", "serve")),
-    "kv/durable_actors/process/actor_internals.py",
+    "raft_actors/addons/durable_actors/process/actor_internals.py",
     "raft_actors/simulation/ray_calls/internals.py",
 )
 PRIVATE_PATH = re.compile(r"ray(\.\w+)*\._(?!_)|ray\.(core|experimental|util\.client)\b")

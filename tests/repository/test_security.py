@@ -21,6 +21,7 @@ import ray
 from click.testing import CliRunner
 
 from raft_actors import analysis, kv
+from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.analysis.__main__ import main as raft_analysis
 from raft_actors.analysis.plots.page import write_page
 from raft_actors.core.types import MemberId
@@ -28,7 +29,6 @@ from raft_actors.errors import ConfigError, OperationError
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
 from raft_actors.kv.config import Limits
-from raft_actors.kv.durable_actors.store import unreserved
 from raft_actors.kv.pickling import pickles
 from raft_actors.kv.protocol.encoded import ValueKind
 from raft_actors.kv.server.machine import KVMachine

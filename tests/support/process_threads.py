@@ -30,7 +30,7 @@ def end_loop(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def end_the_loop_of_blocking_calls() -> None:
-    from raft_actors.serve import blocking
+    from raft_actors.addons.serve import blocking
 
     if blocking._loop.cache_info().currsize:
         loop = blocking._loop(os.getpid())
@@ -40,8 +40,8 @@ def end_the_loop_of_blocking_calls() -> None:
 
 def end_durable_objects() -> None:
     """For objects of a store that is not a test store, and so does not end its objects."""
-    from raft_actors.kv.durable_actors.calls import watchdog
-    from raft_actors.kv.durable_actors.commit import live
+    from raft_actors.addons.durable_actors.calls import watchdog
+    from raft_actors.addons.durable_actors.commit import live
 
     for each in list(live._BY_ID.values()):
         each.timers.close()
@@ -51,7 +51,7 @@ def end_durable_objects() -> None:
 
 def end_the_routes_to_entities() -> None:
     """A process keeps one client for each collection that it has called."""
-    from raft_actors.kv.durable_actors.entities.caller import handles
+    from raft_actors.addons.durable_actors.entities.caller import handles
 
     while handles._ROUTES:
         _, (_, route) = handles._ROUTES.popitem()
@@ -61,7 +61,7 @@ def end_the_routes_to_entities() -> None:
 
 def end_the_drivers_threads() -> None:
     """For the end of a file of tests on Ray, which is like the end of a program."""
-    if "raft_actors.kv.durable_actors" in sys.modules:
+    if "raft_actors.addons.durable_actors" in sys.modules:
         end_durable_objects()
         end_the_routes_to_entities()
     if "raft_actors.serve" in sys.modules:

@@ -49,7 +49,7 @@ def public_calls() -> Iterator[PublicCall]:
 
 def _serve_adapter() -> type:
     """Loads a copy of the adapter for its signatures, because the tests run without the packages of `ray[serve]`."""
-    spec = importlib.util.find_spec("raft_actors.serve.adapter")
+    spec = importlib.util.find_spec("raft_actors.addons.serve.adapter")
     module = importlib.util.module_from_spec(spec)
     names = ("get_replica_context", "RayServeException", "TaskProcessorAdapter", "TaskProcessorConfig", "TaskResult")
     with pytest.MonkeyPatch.context() as patch:

@@ -30,7 +30,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from raft_actors._version import __version__
-from raft_actors.kv.durable_actors.layout import ENTITIES, ActorNotes, damaged
+from raft_actors.addons.durable_actors.layout import ENTITIES, ActorNotes, damaged
 
 PLANS: Final = ".durable/collections/"
 STATUSES: Final = ".durable/hosts/"

@@ -15,26 +15,21 @@ import inspect
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, overload
 
-from raft_actors.client.timeouts import limit_s
-from raft_actors.common.checks import DURATION, checked
-from raft_actors.common.signatures import signature_of
-from raft_actors.errors import ConfigError
-from raft_actors.kv import TypeRule
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.calls import nested
-from raft_actors.kv.durable_actors.calls.atomic_blocks import AtomicBlock, InnerBlock
-from raft_actors.kv.durable_actors.calls.instance import DurableInstance
-from raft_actors.kv.durable_actors.calls.methods import MARKS, is_generator, target_of
-from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
-from raft_actors.kv.durable_actors.commit.outgoing import OutgoingItem
-from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.messages import sending
-from raft_actors.kv.durable_actors.process import probing
-from raft_actors.kv.durable_actors.process.ray_process import is_actor_factory
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, is_on_event_loop
-from raft_actors.kv.durable_actors.settings import (
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.calls import nested
+from raft_actors.addons.durable_actors.calls.atomic_blocks import AtomicBlock, InnerBlock
+from raft_actors.addons.durable_actors.calls.instance import DurableInstance
+from raft_actors.addons.durable_actors.calls.methods import MARKS, is_generator, target_of
+from raft_actors.addons.durable_actors.commit.live import LiveObject, live_object_of
+from raft_actors.addons.durable_actors.commit.outgoing import OutgoingItem
+from raft_actors.addons.durable_actors.errors import DurableActorError
+from raft_actors.addons.durable_actors.messages import sending
+from raft_actors.addons.durable_actors.process import probing
+from raft_actors.addons.durable_actors.process.ray_process import is_actor_factory
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.scheduling.scheduler import running_object
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, is_on_event_loop
+from raft_actors.addons.durable_actors.settings import (
     WRITE_BEHIND,
     ActorConsistency,
     DurableSettings,
@@ -42,9 +37,14 @@ from raft_actors.kv.durable_actors.settings import (
     check_key,
     checked_names,
 )
-from raft_actors.kv.durable_actors.state.objects.trials import require_no_trial
-from raft_actors.kv.durable_actors.store import DELAY, checked_rules, run
-from raft_actors.kv.durable_actors.wrapping.wrappers import make_durable
+from raft_actors.addons.durable_actors.state.objects.trials import require_no_trial
+from raft_actors.addons.durable_actors.store import DELAY, checked_rules, run
+from raft_actors.addons.durable_actors.wrapping.wrappers import make_durable
+from raft_actors.client.timeouts import limit_s
+from raft_actors.common.checks import DURATION, checked
+from raft_actors.common.signatures import signature_of
+from raft_actors.errors import ConfigError
+from raft_actors.kv import TypeRule
 from raft_actors.kv.errors import Conflict, UseAio
 
 if TYPE_CHECKING:

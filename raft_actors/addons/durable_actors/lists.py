@@ -27,9 +27,9 @@ from collections.abc import Callable, Iterable, Iterator, MutableSequence, Seque
 from copy import deepcopy
 from typing import Any, Final, Self, SupportsIndex, final, overload
 
+from raft_actors.addons.durable_actors.table import Table, UnreadEntry
 from raft_actors.common.checks import checked, rejection
 from raft_actors.errors import WrongArgumentType
-from raft_actors.kv.durable_actors.table import Table, UnreadEntry
 from raft_actors.kv.errors import InvalidArgument
 
 ORDER: Final = "order"

@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
-from raft_actors.kv.durable_actors.layout import (
+from raft_actors.addons.durable_actors.layout import (
     damaged,
 )
 

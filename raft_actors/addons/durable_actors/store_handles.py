@@ -19,9 +19,9 @@ import weakref
 from dataclasses import dataclass
 from typing import TypeAlias
 
+from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.store import is_same_store
 from raft_actors.kv import Client
-from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.store import is_same_store
 
 
 @dataclass(frozen=True)

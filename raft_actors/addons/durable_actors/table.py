@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMappin
 from dataclasses import dataclass, field
 from typing import Any, Self, final
 
+from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS
 from raft_actors.common.checks import checked
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS
 from raft_actors.kv.errors import InvalidArgument
 
 

@@ -15,16 +15,16 @@ from ray.serve import get_replica_context
 from ray.serve.exceptions import RayServeException
 from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
+from raft_actors.addons.serve import replica
+from raft_actors.addons.serve.blocking import run_blocking
+from raft_actors.addons.serve.config import QueueConfig
+from raft_actors.addons.serve.consumer import Consumer
+from raft_actors.addons.serve.handlers import Handler, Handlers
+from raft_actors.addons.serve.processing import LOG
+from raft_actors.addons.serve.task_records import TaskRecord
+from raft_actors.addons.serve.tasks import RUN_LIMIT, Tasks, checked_calls
 from raft_actors.common.checks import TIME_LIMIT, checked
 from raft_actors.kv.protocol.requests import DELAY
-from raft_actors.serve import replica
-from raft_actors.serve.blocking import run_blocking
-from raft_actors.serve.config import QueueConfig
-from raft_actors.serve.consumer import Consumer
-from raft_actors.serve.handlers import Handler, Handlers
-from raft_actors.serve.processing import LOG
-from raft_actors.serve.task_records import TaskRecord
-from raft_actors.serve.tasks import RUN_LIMIT, Tasks, checked_calls
 
 
 class Adapter(TaskProcessorAdapter):  # type: ignore[misc]  # Ray has no types

@@ -13,11 +13,11 @@ import time
 from typing import Any, Final
 
 from raft_actors import kv
+from raft_actors.addons.serve.config import DAY_S, seconds_between
+from raft_actors.addons.serve.task_records import store_queue_name
 from raft_actors.common.checks import checked
 from raft_actors.common.failures import Failures
 from raft_actors.common.process import start_daemon
-from raft_actors.serve.config import DAY_S, seconds_between
-from raft_actors.serve.task_records import store_queue_name
 
 STALE_S: Final = 10.0
 """If a poll is overdue by this many seconds, the queue's length is treated as unknown."""

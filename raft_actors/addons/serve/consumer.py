@@ -19,15 +19,15 @@ from contextvars import Context
 from typing import Final, NoReturn
 
 from raft_actors import kv
+from raft_actors.addons.serve.batches import ClaimedItem, TaskBatch, may_be_shared
+from raft_actors.addons.serve.errors import TaskFailed
+from raft_actors.addons.serve.handlers import Handlers
+from raft_actors.addons.serve.processing import LOG, ClaimedTask, ConsumerContext, with_retries
+from raft_actors.addons.serve.shortage import Shortage
+from raft_actors.addons.serve.task_records import consumers_prefix, describe
+from raft_actors.addons.serve.tasks import Tasks, queue_of
 from raft_actors.common.failures import Failures
 from raft_actors.errors import DaemonFailed, RaftActorsError
-from raft_actors.serve.batches import ClaimedItem, TaskBatch, may_be_shared
-from raft_actors.serve.errors import TaskFailed
-from raft_actors.serve.handlers import Handlers
-from raft_actors.serve.processing import LOG, ClaimedTask, ConsumerContext, with_retries
-from raft_actors.serve.shortage import Shortage
-from raft_actors.serve.task_records import consumers_prefix, describe
-from raft_actors.serve.tasks import Tasks, queue_of
 
 WAIT_S: Final = 30.0
 """Seconds that one claim waits for a task."""

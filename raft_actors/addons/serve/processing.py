@@ -47,16 +47,16 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raft_actors import kv
+from raft_actors.addons.serve.batches import COMMIT_S, ClaimedItem
+from raft_actors.addons.serve.config import QueueConfig
+from raft_actors.addons.serve.errors import TaskFailed, TaskUnprocessable
+from raft_actors.addons.serve.handlers import HandlerCall, HandlerEnd, Handlers
+from raft_actors.addons.serve.shortage import Shortage
+from raft_actors.addons.serve.task_records import TaskRecord, describe, task_keys, text_of
+from raft_actors.addons.serve.tasks import add_tasks, new_record, new_task_id
 from raft_actors.common.failures import Failures
 from raft_actors.common.retry import Backoff
 from raft_actors.errors import RaftActorsError, ServiceUnavailable
-from raft_actors.serve.batches import COMMIT_S, ClaimedItem
-from raft_actors.serve.config import QueueConfig
-from raft_actors.serve.errors import TaskFailed, TaskUnprocessable
-from raft_actors.serve.handlers import HandlerCall, HandlerEnd, Handlers
-from raft_actors.serve.shortage import Shortage
-from raft_actors.serve.task_records import TaskRecord, describe, task_keys, text_of
-from raft_actors.serve.tasks import add_tasks, new_record, new_task_id
 
 LOG: Final = logging.getLogger("raft_actors.serve")
 

@@ -18,9 +18,9 @@ import threading
 from collections.abc import Awaitable, Iterable
 from typing import Any
 
+from raft_actors.addons.serve.consumer import Consumer
+from raft_actors.addons.serve.handlers import Handler
 from raft_actors.network.serve_internals import is_task_consumer
-from raft_actors.serve.consumer import Consumer
-from raft_actors.serve.handlers import Handler
 
 
 def instance_of(handlers: Iterable[Handler]) -> Any:

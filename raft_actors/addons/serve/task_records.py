@@ -22,9 +22,9 @@ from typing import Any, Final, Literal, Self, TypeAlias
 from urllib.parse import quote
 
 from raft_actors import kv
+from raft_actors.addons.serve.errors import ResultDropped, TaskFailed
 from raft_actors.errors import IncompatibleVersion
 from raft_actors.network.names import shell_command
-from raft_actors.serve.errors import ResultDropped, TaskFailed
 
 FORMAT: Final = 1
 TEXT_CHARACTERS_MAX: Final = 50_000

@@ -15,11 +15,8 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from raft_actors import kv
-from raft_actors.common.checks import checked, number
-from raft_actors.errors import AlreadyExists, NotFound
-from raft_actors.kv.protocol.requests import DELAY
-from raft_actors.serve.config import YEAR_S, QueueConfig
-from raft_actors.serve.task_records import (
+from raft_actors.addons.serve.config import YEAR_S, QueueConfig
+from raft_actors.addons.serve.task_records import (
     TaskRecord,
     consumers_prefix,
     legacy_task_key,
@@ -27,6 +24,9 @@ from raft_actors.serve.task_records import (
     task_key,
     task_keys,
 )
+from raft_actors.common.checks import checked, number
+from raft_actors.errors import AlreadyExists, NotFound
+from raft_actors.kv.protocol.requests import DELAY
 
 CLAIMS_MAX: Final = 255
 """The `tries` of every task queue, the most that a store allows. The consumer counts runs itself, and stops sooner."""

@@ -22,7 +22,6 @@ from typing import Any, Final
 
 from ray.exceptions import GetTimeoutError, RayError
 
-from raft_actors.application.snapshot_transfer import read_snapshot
 from raft_actors.cluster.caller.disaster_recovery import confirmed_membership
 from raft_actors.cluster.caller.lifecycle import member_rows, members_of
 from raft_actors.cluster.caller.lost_files import SNAPSHOT_S_MAX
@@ -62,6 +61,7 @@ from raft_actors.protocol.application_messages import SNAPSHOT_RAISED, AskSlice,
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.entries import CHUNK_BYTES_MAX
 from raft_actors.protocol.slices import Slice, checked
+from raft_actors.server.snapshot_transfer import read_snapshot
 from raft_actors.storage.backups import BackupReader, BackupWriter, header_of
 from raft_actors.storage.snapshots import SnapshotHeader, encode_header
 

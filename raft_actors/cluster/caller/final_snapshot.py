@@ -20,7 +20,6 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
-from raft_actors.application.actor import ServerRow
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.cluster.caller.flushing import CLOSED_S, FLUSH_TIMEOUT_S
 from raft_actors.cluster.deadline import Deadline
@@ -31,6 +30,7 @@ from raft_actors.network.actors import answers_of, begin
 from raft_actors.peer.replays import ClosedLog, OpenedLog
 from raft_actors.peer.snapshots import NotSaved, Saved
 from raft_actors.protocol.application_messages import SNAPSHOT_RAISED
+from raft_actors.server.actor import ServerRow
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
 

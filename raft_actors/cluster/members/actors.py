@@ -30,8 +30,6 @@ import ray.util
 from ray import cloudpickle
 from ray.exceptions import ActorDiedError, RayError, RuntimeEnvSetupError
 
-from raft_actors.application.actor import ServerRow, server_actor_options
-from raft_actors.application.settings import HostLimits
 from raft_actors.archive.member.actor import ArchivingRayPeer, ArchivingRow
 from raft_actors.cluster.members.descriptions import ALIVE, Descriptions
 from raft_actors.cluster.members.memory import memory_kill
@@ -72,6 +70,8 @@ from raft_actors.network.ray_internals import method_options
 from raft_actors.peer.actor import CONCURRENCY_GROUPS, peer_actor_options
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.membership import Membership
+from raft_actors.server.actor import ServerRow, server_actor_options
+from raft_actors.server.settings import HostLimits
 
 PACKED_BYTES_MAX: Final = 8 * MIB
 """Ray stores at most 10 MiB of small constructor arguments with an actor."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 
-from raft_actors.application.machine import Succession
 from raft_actors.cluster.clock import BlockingClock
 from raft_actors.cluster.restore.sources import open_old_directory
 from raft_actors.cluster.settings.options import GroupOptions
@@ -19,6 +18,7 @@ from raft_actors.core.entries import Command, Genesis
 from raft_actors.core.types import MemberId
 from raft_actors.errors import AlreadyExists, RaftActorsError, StorageFailed
 from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.server.machine import Succession
 from raft_actors.storage import restoring
 from raft_actors.storage.inspection import (
     RESTORING_SUFFIX,

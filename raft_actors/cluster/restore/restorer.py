@@ -27,7 +27,6 @@ from typing import Any
 
 import ray
 
-from raft_actors.application.machine import Succession
 from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.reading import PointReader
 from raft_actors.archive.starting import Action, LocalData, Origin, StartPlan, Survivor
@@ -49,6 +48,7 @@ from raft_actors.common.clock import ACTOR_LEASE_WAIT_S
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RecoveryRejected
+from raft_actors.server.machine import Succession
 from raft_actors.storage.inspection import RESTORING_SUFFIX, STAGING_SUFFIX
 from raft_actors.storage.restoring import RestoreSource
 

@@ -12,7 +12,6 @@ from contextlib import suppress
 from itertools import chain
 from typing import Final
 
-from raft_actors.application.settings import is_of_own_class
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.reading import PointReader
 from raft_actors.cluster.clock import BlockingClock
@@ -21,6 +20,7 @@ from raft_actors.cluster.settings.compatibility import RECOVER_CALL, judge_archi
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryLocked, RaftActorsError, RecoveryRejected
+from raft_actors.server.settings import is_of_own_class
 from raft_actors.storage.backups import header_of
 from raft_actors.storage.inspection import inspect_directory, peek_identity, read_settings
 from raft_actors.storage.restoring import RestoreSource, RestoreTarget

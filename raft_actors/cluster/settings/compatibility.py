@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from raft_actors.application.settings import is_of_own_class
 from raft_actors.cluster.settings.options import GroupOptions, differences
 from raft_actors.core.entries import Configuration
 from raft_actors.errors import ConfigError, IncompatibleVersion
+from raft_actors.server.settings import is_of_own_class
 
 RECOVER_CALL: Final = (
     "kv.admin.recover(kv.admin.plan_recovery(name, member), force_new_cluster=True, state_machine=YourClass)"

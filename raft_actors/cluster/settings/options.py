@@ -23,8 +23,6 @@ from typing import Any, Final, Literal, TypeAlias, TypedDict, cast
 import ray
 
 from raft_actors._version import __version__
-from raft_actors.application.machine import MachineSource
-from raft_actors.application.versions import versions_of
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.limits import require_capacity_for_batches
 from raft_actors.common.checks import Check
@@ -39,6 +37,8 @@ from raft_actors.config import (
     check_record_bytes_max,
 )
 from raft_actors.errors import ConfigError, RaftActorsError
+from raft_actors.server.machine import MachineSource
+from raft_actors.server.versions import versions_of
 from raft_actors.storage.interface import OpenStorage
 from raft_actors.storage.wal import is_file_storage
 
@@ -167,7 +167,7 @@ class GroupOptions:
     machine: MachineSource
     """Creates the state machine from its settings."""
     application: type[Any]
-    """Plain class of the application actor (raft_actors.application.actor.ApplicationActor or a subclass)."""
+    """Plain class of the application actor (raft_actors.server.actor.ApplicationActor or a subclass)."""
     open_storage: OpenStorage
     """The persister: opens a member's directory (raft_actors.storage)."""
     spread_before_recovery: int = 0

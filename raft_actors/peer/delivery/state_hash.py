@@ -17,7 +17,7 @@ member counts once. A restored state is attributed to the member that computed i
 hash point. A hash point that all voters report is agreed regardless of its origin, since no voter is outvoted.
 
 Members need no message and no write to choose the same indexes. A server makes a hash point every 1,024 entries
-and every 3 s of log time (application/applier.py). A member adds one at the index where its server has stayed for a
+and every 3 s of log time (server/applier.py). A member adds one at the index where its server has stayed for a
 second, which in an idle group is the end of the log. Only hashes of the same index are compared, so a hash point that
 no other member makes is harmless. Once the end of the log is agreed, an idle group sends no more reports.
 

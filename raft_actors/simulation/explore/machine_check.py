@@ -10,10 +10,10 @@ import warnings
 from collections.abc import Sequence
 from typing import Any
 
-from raft_actors.application.machine import BatchMachine
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.testing.determinism import TIMEOUT_S, NotFinished, NotLoaded, check_log
 from raft_actors.kv.testing.machine_runs import EntryStart
+from raft_actors.server.machine import BatchMachine
 from raft_actors.simulation.world import World
 
 

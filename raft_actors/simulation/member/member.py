@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from raft_actors.application.applier import Applier
-from raft_actors.application.machine import MachineSource
-from raft_actors.application.settings import HostLimits
 from raft_actors.core.types import MemberId
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.status import PeerState, not_running
 from raft_actors.protocol.application_messages import NotReady
+from raft_actors.server.applier import Applier
+from raft_actors.server.machine import MachineSource
+from raft_actors.server.settings import HostLimits
 from raft_actors.simulation.durations import draw_us
 from raft_actors.simulation.member.invitable import InvitableMember
 from raft_actors.simulation.member.memory_storage import MemoryDisk, MemoryStorage

@@ -30,10 +30,10 @@ import psutil
 import ray
 
 from raft_actors import MemberStatus, kv
+from raft_actors.addons.durable_actors.layout import MANIFESTS, MESSAGES
+from raft_actors.addons.durable_actors.messages.stored import StoredMessage, timer_key
+from raft_actors.addons.durable_actors.store import read_at_one_moment, unreserved
 from raft_actors.kv.cli.demo_setup import StatusPoller, fresh_directory, ray_running
-from raft_actors.kv.durable_actors.layout import MANIFESTS, MESSAGES
-from raft_actors.kv.durable_actors.messages.stored import StoredMessage, timer_key
-from raft_actors.kv.durable_actors.store import read_at_one_moment, unreserved
 from raft_actors.kv.testing import ManualClock, memory_store
 from tests.benchmarks.capacity.programs import (
     COLLECTION,

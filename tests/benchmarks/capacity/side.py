@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.layout import messages_prefix
+from raft_actors.addons.durable_actors.messages.dispatcher import Dispatcher
+from raft_actors.addons.durable_actors.messages.stored import StoredMessage, timer_key
 from raft_actors.config import MIB, RaftConfig
 from raft_actors.kv.cli.demo_setup import ended_afterwards, ray_running
-from raft_actors.kv.durable_actors.layout import messages_prefix
-from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher
-from raft_actors.kv.durable_actors.messages.stored import StoredMessage, timer_key
 from raft_actors.kv.testing import ManualClock, memory_store
 from tests.benchmarks.capacity.programs import DAY_S, PREFIX, STORE, Dicts, InKvList, InList, Service, user_id
 from tests.benchmarks.capacity.sessions import Conversation

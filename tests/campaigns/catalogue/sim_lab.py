@@ -15,7 +15,6 @@ import traceback
 from collections.abc import Sequence
 from typing import Final
 
-from raft_actors.application.settings import HostLimits, SessionLimits
 from raft_actors.client.limits import ClientLimits
 from raft_actors.config import RaftConfig
 from raft_actors.core.types import MemberId, Role
@@ -23,6 +22,7 @@ from raft_actors.faults.model.rules import Rule
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.server.settings import HostLimits, SessionLimits
 from raft_actors.simulation.timeline import SECOND_US
 from tests.campaigns.catalogue.all_rows import row_named
 from tests.campaigns.catalogue.lab import Lab

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raft_actors.application.machine import create_machine
+from raft_actors.server.machine import create_machine
 from tests.campaigns.catalogue.ledger import Ledger, read_commands
 
 

@@ -20,8 +20,8 @@ from typing import Any, Final
 import ray
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.collection_keys import hosts_in
-from raft_actors.kv.durable_actors.entities.placement import node_of
+from raft_actors.addons.durable_actors.collection_keys import hosts_in
+from raft_actors.addons.durable_actors.entities.placement import node_of
 from tests.support.cluster.isolated_cluster import ADDRESS, Cluster, NodeType, run_isolated, why_impossible
 from tests.support.cluster.machines import HEAD
 from tests.support.cluster.world import PATIENCE_S, Load, eventually

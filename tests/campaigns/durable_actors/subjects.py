@@ -32,7 +32,7 @@ ACTORS: Final = ("counter", "ledger", "threaded counter", "async counter")
 
 
 class LineKiller:
-    """Kills its process at the first line of `kv/durable_actors` after a method's end that the file does not list, and
+    """Kills its process at the first line of `raft_actors/addons/durable_actors` after a method's end that the file does not list, and
     lists it. So repeated calls die at each line once."""
 
     def __init__(self, path: str, every: int) -> None:
@@ -42,7 +42,7 @@ class LineKiller:
         self.is_armed = False
 
     def trace(self, frame: FrameType, event: str, _: object) -> Any:
-        if "/kv/durable_actors/" not in frame.f_code.co_filename:
+        if "/raft_actors/addons/durable_actors/" not in frame.f_code.co_filename:
             return None
         line = f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
         is_chosen = line not in self._done and zlib.crc32(line.encode()) % self._every == 0

@@ -17,9 +17,9 @@ import ray
 from ray.exceptions import RayActorError
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.commit import lease
+from raft_actors.addons.durable_actors.commit.live import live_object_of
 from raft_actors.common.clock import ACTOR_LEASE_WAIT_S
-from raft_actors.kv.durable_actors.commit import lease
-from raft_actors.kv.durable_actors.commit.live import live_object_of
 from tests.campaigns.durable_actors.subjects import STORE, TIMEOUT_S
 
 KEY: Final = "register"

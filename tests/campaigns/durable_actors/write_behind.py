@@ -24,7 +24,7 @@ from typing import Any, Final
 import ray
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
+from raft_actors.addons.durable_actors.scheduling.scheduler import running_object
 from tests.campaigns.durable_actors.subjects import STORE, TIMEOUT_S
 from tests.support.cluster.world import kill_process
 

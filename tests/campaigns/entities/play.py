@@ -21,8 +21,8 @@ from unittest import mock
 import ray
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan
-from raft_actors.kv.durable_actors.layout import MESSAGES
+from raft_actors.addons.durable_actors.collection_keys import PLANS, CollectionPlan
+from raft_actors.addons.durable_actors.layout import MESSAGES
 from tests.campaigns import Finding, UnitResult
 from tests.campaigns.entities.accounts import BANK, Account, AsyncAccount
 from tests.campaigns.entities.calls import OPEN_CALLS, SHARES, Caller

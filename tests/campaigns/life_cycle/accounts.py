@@ -12,9 +12,9 @@ from collections.abc import AsyncIterator, Iterator
 from typing import Any, ClassVar
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.commit.live import live_object_of
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, Suspending
 from raft_actors.kv import calls
-from raft_actors.kv.durable_actors.commit.live import live_object_of
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Suspending
 from raft_actors.kv.testing import ManualClock
 from tests.campaigns.life_cycle.history import (
     CHANGING,

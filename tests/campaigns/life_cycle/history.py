@@ -19,7 +19,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 import pytest
 
-from raft_actors.kv.durable_actors.scheduling.waiting import Latch
+from raft_actors.addons.durable_actors.scheduling.waiting import Latch
 from raft_actors.kv.server.machine import KVMachine
 
 Verb: TypeAlias = Literal["add", "send", "leave", "pause", "raise", "raise at first", "raise at a repeat", "spoil"]

@@ -17,10 +17,10 @@ from itertools import combinations, pairwise
 from typing import NamedTuple
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.collection_keys import state_prefix
+from raft_actors.addons.durable_actors.layout import MANIFESTS, MESSAGES
+from raft_actors.addons.durable_actors.messages.stored import is_failed_message, target_of_message
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors.collection_keys import state_prefix
-from raft_actors.kv.durable_actors.layout import MANIFESTS, MESSAGES
-from raft_actors.kv.durable_actors.messages.stored import is_failed_message, target_of_message
 from tests.campaigns.life_cycle.accounts import AUDITOR, COLLECTION
 from tests.campaigns.life_cycle.history import (
     Declined,

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.entities.caller.in_memory import MemoryHost
 from raft_actors.kv.calls import Calls
-from raft_actors.kv.durable_actors.entities.caller.in_memory import MemoryHost
 from tests.support.kv.durable import Fault, passes
 
 

@@ -22,14 +22,14 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.calls import lifecycle
+from raft_actors.addons.durable_actors.commit import outside
+from raft_actors.addons.durable_actors.entities.caller import map_sender
+from raft_actors.addons.durable_actors.entities.caller.in_memory import LocalStream, MemoryActor, MemoryRoute
+from raft_actors.addons.durable_actors.entities.host import deactivation, host, row_group
+from raft_actors.addons.durable_actors.messages import dispatcher
+from raft_actors.addons.durable_actors.scheduling import pool
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors.calls import lifecycle
-from raft_actors.kv.durable_actors.commit import outside
-from raft_actors.kv.durable_actors.entities.caller import map_sender
-from raft_actors.kv.durable_actors.entities.caller.in_memory import LocalStream, MemoryActor, MemoryRoute
-from raft_actors.kv.durable_actors.entities.host import deactivation, host, row_group
-from raft_actors.kv.durable_actors.messages import dispatcher
-from raft_actors.kv.durable_actors.scheduling import pool
 from raft_actors.kv.testing import ManualClock, memory_store
 from tests.campaigns.life_cycle.accounts import COLLECTION, AsyncLedgerAccount, SyncLedgerAccount
 from tests.campaigns.life_cycle.history import Errand, Occurrence, Verb, WorldHistory, labelled

@@ -303,7 +303,7 @@ class TestFuzz:
         files = (
             *campaigns.glob("decoders*.py"),
             campaigns / "on_disk.py",
-            ROOT / "tests/support/application/messages.py",
+            ROOT / "tests/support/server/messages.py",
         )
         known = "".join(file.read_text() for file in files)
         delegating = ["unpacker", "decode_handle"]  # these parse nothing: they pass the bytes to zipfile and to Ray

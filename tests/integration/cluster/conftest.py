@@ -112,7 +112,7 @@ def forked_drivers(ray_cluster: None, monkeypatch: pytest.MonkeyPatch) -> None:
     if not address:  # on a Mac
         return
     monkeypatch.setattr(
-        "raft_actors.kv.durable_actors.survival.runs.PROGRAM",
+        "raft_actors.addons.durable_actors.survival.runs.PROGRAM",
         f"import sys; sys.path[0], sys.argv[0] = {str(FOR_WORKERS)!r}, {str(FOR_WORKERS / 'crash_driver.py')!r}; "
         f"import fork_client; fork_client.run_in_fork({address!r})",
     )

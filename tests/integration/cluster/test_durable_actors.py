@@ -23,12 +23,12 @@ import ray
 from ray.exceptions import ActorDiedError
 
 from raft_actors import UnknownStore, kv
+from raft_actors.addons.durable_actors.cli.findings import start_findings, stored_findings
+from raft_actors.addons.durable_actors.commit.live import live_object_of
+from raft_actors.addons.durable_actors.process import ray_process
 from raft_actors.archive.folder import TEMPORARY
 from raft_actors.cluster import start_reports
 from raft_actors.kv.cli import doctor
-from raft_actors.kv.durable_actors.cli.findings import start_findings, stored_findings
-from raft_actors.kv.durable_actors.commit.live import live_object_of
-from raft_actors.kv.durable_actors.process import ray_process
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 from tests.support.kv import durable_errors
 

@@ -15,7 +15,7 @@ import ray
 from ray.dag import InputNode
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.calls import watchdog
+from raft_actors.addons.durable_actors.calls import watchdog
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, has_ended, shutting_down
 from tests.support.kv import advised
 from tests.support.kv.advised import block_until, is_reached

@@ -28,9 +28,9 @@ from ray.util import ActorPool, metrics, placement_group, placement_group_table,
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.process import actor_internals, advice, ray_objects
-from raft_actors.kv.durable_actors.state.objects import ray_handles
-from raft_actors.kv.durable_actors.stored_names import load_handle
+from raft_actors.addons.durable_actors.process import actor_internals, advice, ray_objects
+from raft_actors.addons.durable_actors.state.objects import ray_handles
+from raft_actors.addons.durable_actors.stored_names import load_handle
 from raft_actors.network import ray_internals
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 

@@ -25,8 +25,8 @@ import ray
 from ray.exceptions import RayActorError
 
 from raft_actors import UnknownStore, kv
-from raft_actors.kv.durable_actors.process import kept_arguments
-from raft_actors.kv.durable_actors.start import crashes
+from raft_actors.addons.durable_actors.process import kept_arguments
+from raft_actors.addons.durable_actors.start import crashes
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
 pytestmark = pytest.mark.cluster
@@ -379,7 +379,7 @@ import atexit, sys, threading, time
 atexit.register(time.sleep, 0.2)  # older than Ray's handler, so the threads run on after the shutdown
 import ray
 from raft_actors import kv
-from raft_actors.kv.durable_actors.process import kept_arguments
+from raft_actors.addons.durable_actors.process import kept_arguments
 from raft_actors.network.actors import find_actor, head_timeout
 
 kept_arguments.POLL_S = 0.001

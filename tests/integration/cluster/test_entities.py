@@ -24,14 +24,14 @@ import ray
 from ray.exceptions import PendingCallsLimitExceeded, RayTaskError, TaskCancelledError
 
 from raft_actors import analysis, kv
+from raft_actors.addons.durable_actors.collection_keys import PLANS, HostId, HostStatus, status_prefix
+from raft_actors.addons.durable_actors.entities.caller.handles import route_to
+from raft_actors.addons.durable_actors.entities.caller.ray_route import NAMESPACE, host_name
+from raft_actors.addons.durable_actors.layout import MESSAGES
+from raft_actors.addons.durable_actors.process import actor_internals
+from raft_actors.addons.durable_actors.scheduling.pool import EAGER_THREADS
 from raft_actors.analysis.frames import is_of_actors
 from raft_actors.analysis.stats.actors import SILENT_NS, host_deaths
-from raft_actors.kv.durable_actors.collection_keys import PLANS, HostId, HostStatus, status_prefix
-from raft_actors.kv.durable_actors.entities.caller.handles import route_to
-from raft_actors.kv.durable_actors.entities.caller.ray_route import NAMESPACE, host_name
-from raft_actors.kv.durable_actors.layout import MESSAGES
-from raft_actors.kv.durable_actors.process import actor_internals
-from raft_actors.kv.durable_actors.scheduling.pool import EAGER_THREADS
 from raft_actors.network import ray_internals
 from tests.support.cluster.programs import joining_environment
 from tests.support.cluster.shell import Shell

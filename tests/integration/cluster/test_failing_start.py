@@ -15,12 +15,12 @@ import ray
 
 import raft_actors
 from raft_actors import kv
-from raft_actors.application.actor import ApplicationActor
-from raft_actors.application.server import Server
 from raft_actors.cluster.caller import first_write
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout
 from raft_actors.kv.cli.doctor import examine
 from raft_actors.kv.config import Limits
+from raft_actors.server.actor import ApplicationActor
+from raft_actors.server.server import Server
 from raft_actors.storage.wal import FileStorage
 from tests.support import error_cases
 from tests.support.cluster.shell import Shell

@@ -56,7 +56,7 @@ for command in ("status", "actors"):
     assert not cli([command, "--name", name, "--timeout", "60", "--format", "json"], standalone_mode=False)
     print("after", command, json.dumps([module for module in sys.modules if module.startswith("raft_actors")]))
 """
-BUILT_ON_THE_STORE = ("raft_actors.kv.durable_actors", "raft_actors.optuna", "raft_actors.serve")
+BUILT_ON_THE_STORE = ("raft_actors.addons.durable_actors", "raft_actors.optuna", "raft_actors.serve")
 
 
 def with_keys_of(key_bytes_max: int) -> kv.Config:

@@ -17,7 +17,6 @@ import pytest
 import ray
 
 from raft_actors import RaftConfig, faults, kv
-from raft_actors.application.settings import HASH_POINT_INTERVAL
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed, TransferFailed
 from raft_actors.faults import Faults
@@ -25,6 +24,7 @@ from raft_actors.faults.model.rules import Part
 from raft_actors.kv.protocol.requests import Requests
 from raft_actors.network.names import NAMESPACE, peer_name, server_name
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
+from raft_actors.server.settings import HASH_POINT_INTERVAL
 from tests.integration.cluster.judging import checking_linearizability
 from tests.support.cluster.world import (
     all_running,

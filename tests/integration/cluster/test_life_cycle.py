@@ -20,11 +20,11 @@ import ray
 from ray.exceptions import TaskCancelledError
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.collection_keys import HostId, hosts_in
-from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
-from raft_actors.kv.durable_actors.entities.host.host import FORWARD_S, TICK_S
-from raft_actors.kv.durable_actors.entities.routes import TRUSTED_S
-from raft_actors.kv.durable_actors.store import time_of_day_ms
+from raft_actors.addons.durable_actors.collection_keys import HostId, hosts_in
+from raft_actors.addons.durable_actors.entities.envelopes import CallEnvelope
+from raft_actors.addons.durable_actors.entities.host.host import FORWARD_S, TICK_S
+from raft_actors.addons.durable_actors.entities.routes import TRUSTED_S
+from raft_actors.addons.durable_actors.store import time_of_day_ms
 from raft_actors.kv.testing import ManualClock
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 

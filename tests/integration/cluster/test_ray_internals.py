@@ -20,13 +20,13 @@ from ray._private import services
 from ray._raylet import DASHBOARD_AGENT_LISTEN_PORT_NAME, wait_for_persisted_port
 
 from raft_actors import kv, simulate
+from raft_actors.addons.durable_actors.process import actor_internals
 from raft_actors.cluster import nodes
 from raft_actors.cluster.members import memory
 from raft_actors.cluster.shipping import packages
 from raft_actors.core.types import MemberId
 from raft_actors.errors import StartFailed, UnsupportedEnvironment
 from raft_actors.kv.cli import demo_kills, doctor, ray_connection
-from raft_actors.kv.durable_actors.process import actor_internals
 from raft_actors.network import cli_internals, local_ray_internals, serve_internals
 from raft_actors.network import ray_internals as internals
 from raft_actors.network.actors import connection, find_actor, result_of

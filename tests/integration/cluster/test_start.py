@@ -16,7 +16,6 @@ import ray
 
 import raft_actors
 from raft_actors import kv
-from raft_actors.application.settings import SessionLimits
 from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.config import MIB
 from raft_actors.core.types import LogIndex, MemberId
@@ -25,6 +24,7 @@ from raft_actors.kv.config import Limits
 from raft_actors.network.actors import find_actor
 from raft_actors.network.names import keeper_name, peer_name
 from raft_actors.network.ray_internals import stderr_path
+from raft_actors.server.settings import SessionLimits
 from raft_actors.storage import records
 from raft_actors.storage.wal import FileStorage
 from tests.support import error_cases

@@ -18,7 +18,7 @@ import ray
 from ray.exceptions import RayTaskError
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.survival import assertion, runs
+from raft_actors.addons.durable_actors.survival import assertion, runs
 from tests.support.cluster.world import FAST, PATIENCE_S
 from tests.support.kv.differential.subjects import SUBJECTS
 

@@ -22,9 +22,9 @@ pytest.importorskip("pydantic_ai")
 from fastapi.testclient import TestClient
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.layout import MESSAGES
-from raft_actors.kv.durable_actors.messages.stored import id_of_message
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.layout import MESSAGES
+from raft_actors.addons.durable_actors.messages.stored import id_of_message
+from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.kv.testing import ManualClock
 from tests.support.cluster.world import eventually
 from tests.support.repository.blocks import DOCS

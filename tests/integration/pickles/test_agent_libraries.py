@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.process import advice
+from raft_actors.addons.durable_actors.process import advice
 from raft_actors.kv.testing import ManualClock
 from tests.support.kv.boxes import box
 from tests.support.repository.blocks import ENTITIES_PAGE, each_block

@@ -15,8 +15,8 @@ import pytest
 import ray
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.process import advice
 from raft_actors.kv import testing
-from raft_actors.kv.durable_actors.process import advice
 from tests.support.kv.boxes import Sketch, box
 from tests.support.kv.shared_memory import assert_writes_reach_the_same
 

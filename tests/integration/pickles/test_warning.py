@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raft_actors.kv.durable_actors.state.warnings.losses import find_losses
+from raft_actors.addons.durable_actors.state.warnings.losses import find_losses
 from raft_actors.kv.pickling import pickles, type_rules
 
 pytest.importorskip("torch")

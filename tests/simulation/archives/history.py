@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raft_actors.application.applier import Applier
-from raft_actors.application.settings import decode_settings
 from raft_actors.archive.bucket import Bucket, complete
 from raft_actors.archive.points import Point
 from raft_actors.archive.reading import PointReader
@@ -19,6 +17,8 @@ from raft_actors.kv.protocol.results import decode_found
 from raft_actors.kv.protocol.values import decode
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.protocol.application_messages import Apply, Epoch
+from raft_actors.server.applier import Applier
+from raft_actors.server.settings import decode_settings
 from tests.support.kv.store import to_encoded
 
 SETTINGS: Final = Config().settings()

@@ -19,9 +19,9 @@ import pytest
 
 import raft_actors
 from raft_actors import Durations, analysis, kv
-from raft_actors.application import applier
 from raft_actors.client import sender, shedding
 from raft_actors.client.limits import ClientLimits
+from raft_actors.server import applier
 
 pytestmark = [pytest.mark.cpu_only, pytest.mark.long]
 

@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterable
 from types import SimpleNamespace
 from typing import Any, cast
 
-from raft_actors.application.applier import ApplicationStopped, Applier
-from raft_actors.application.settings import HostLimits, Ticket, decode_settings
-from raft_actors.application.snapshot_sender import SnapshotSender
 from raft_actors.core.types import LogIndex
 from raft_actors.peer.delivery.feed import ApplyCall
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import AskSlice, Attached, ClusterId, Epoch, Restore, SliceRejected
+from raft_actors.server.applier import ApplicationStopped, Applier
+from raft_actors.server.settings import HostLimits, Ticket, decode_settings
+from raft_actors.server.snapshot_sender import SnapshotSender
 from raft_actors.simulation.member.surroundings import BaseMember
 from raft_actors.simulation.member.transfers import FoundSlice
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from raft_actors.application.applier import Applier
 from raft_actors.peer.engine import PeerEngine
+from raft_actors.server.applier import Applier
 from raft_actors.simulation.member.invitable import InvitableMember
 from raft_actors.simulation.member.surroundings import PeerCall
 from raft_actors.storage.interface import Storage

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from raft_actors.application.applier import Applier
-from raft_actors.application.reads import ReadLease
 from raft_actors.core.effects import Record
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.messages import Envelope
@@ -14,6 +12,8 @@ from raft_actors.core.types import DirectoryId, LogIndex, MemberId, RequestId, R
 from raft_actors.peer.snapshots.files import FileOrder, FileOrderResult, FileStep, NameSnapshot, StoreSlice
 from raft_actors.protocol.application_messages import ReadAnswer, ReadAt
 from raft_actors.protocol.client_messages import Answer, Done, QueryAnswer
+from raft_actors.server.applier import Applier
+from raft_actors.server.reads import ReadLease
 from raft_actors.simulation.observer import Observer, ProcessKind
 from raft_actors.storage.interface import Recovered
 from tests.simulation.group.checks import Checks

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raft_actors.application.snapshot_download import SnapshotDownload
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId
 from raft_actors.peer.delivery.feed import ApplyCall
 from raft_actors.peer.environment import ApplyDone
 from raft_actors.protocol.application_messages import AskSlice, LeadershipLost, ProposeRejection, Restore
+from raft_actors.server.snapshot_download import SnapshotDownload
 from tests.simulation.group.administration import AdministeredPeer
 
 RESTORE_BYTES = 100

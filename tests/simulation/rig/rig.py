@@ -16,7 +16,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import product
 
-from raft_actors.application.pipeline import LATE_MS
 from raft_actors.core.effects import Append, ChangeRejected, ChangeStarted, HardState, Record, TransferEnded
 from raft_actors.core.entries import Entry
 from raft_actors.core.events import Change
@@ -27,6 +26,7 @@ from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import ProposeAnswer, ReadAnswer
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.protocol.client_messages import Answer, Attempt
+from raft_actors.server.pipeline import LATE_MS
 from tests.simulation.rig.network import place
 from tests.simulation.rig.world import SteppedGroup
 

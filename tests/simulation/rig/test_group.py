@@ -10,7 +10,7 @@ from raft_actors.core.types import Role
 from raft_actors.protocol.application_messages import NotLeader, ReadAt, Started
 from tests.simulation.rig.disks import Disks, FaultyDisks, MemoryDisks, RealDisks
 from tests.simulation.rig.rig import Group
-from tests.support.application.builders import attempt, done
+from tests.support.server.builders import attempt, done
 
 pytestmark = pytest.mark.cpu_only
 

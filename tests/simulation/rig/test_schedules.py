@@ -10,8 +10,6 @@ from dataclasses import replace
 
 import pytest
 
-from raft_actors.application.proposals import LEADERSHIP_LOST
-from raft_actors.application.settings import SessionLimits
 from raft_actors.core.entries import Configuration, Entry, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Role, Term
 from raft_actors.peer.delivery.feed import PROBE_INTERVAL_MS
@@ -19,9 +17,11 @@ from raft_actors.peer.replication.leadership import FIRST_RANK_MS, NEXT_RANK_MS
 from raft_actors.protocol.application_messages import NotLeader, ReadAt
 from raft_actors.protocol.entries import cluster_id_of
 from raft_actors.protocol.peer_messages import decode_envelope, encode_envelope
+from raft_actors.server.proposals import LEADERSHIP_LOST
+from raft_actors.server.settings import SessionLimits
 from tests.simulation.rig.disks import FaultyDisks, directory_id
 from tests.simulation.rig.rig import Group
-from tests.support.application.builders import attempt, done
+from tests.support.server.builders import attempt, done
 from tests.support.storage.faulty_files import Change, some
 
 pytestmark = pytest.mark.cpu_only

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import pytest
 
-from raft_actors.application import applier
 from raft_actors.core.types import MemberId
 from raft_actors.protocol.application_messages import InDoubt, Started
+from raft_actors.server import applier
 from tests.simulation.rig.rig import Group
-from tests.support.application.builders import Journal, replace_machine
+from tests.support.server.builders import Journal, replace_machine
 
 pytestmark = pytest.mark.cpu_only
 

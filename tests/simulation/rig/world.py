@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any
 
-from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import Compact
 from raft_actors.core.entries import Member as ConfiguredMember
@@ -17,6 +16,7 @@ from raft_actors.errors import StorageFailed
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.protocol.application_messages import Epoch, Restore
+from raft_actors.server.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.simulation.member.surroundings import BaseMember, Surroundings
 from raft_actors.simulation.timeline import SimulatedProcess
 from raft_actors.simulation.world import genesis_of
@@ -29,7 +29,7 @@ from tests.simulation.group.observer import CheckingObserver
 from tests.simulation.rig.disks import GROUP, Disks, MemoryDisks
 from tests.simulation.rig.link import DirectLink
 from tests.simulation.rig.network import Flight, Network, Part, place
-from tests.support.application.builders import Journal
+from tests.support.server.builders import Journal
 from tests.support.storage.faulty_files import MachineStopped
 
 STEP_MS = 10

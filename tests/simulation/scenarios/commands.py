@@ -25,7 +25,7 @@ from tests.simulation.rig.rig import NEVER_MS, Group
 from tests.simulation.scenarios.change_commands import CHANGE_COMMANDS
 from tests.simulation.scenarios.disk_commands import DISK_COMMANDS
 from tests.simulation.scenarios.scene import Handler, Scene, each, options_of
-from tests.support.application.builders import Journal, attempt_at, batch, replace_machine
+from tests.support.server.builders import Journal, attempt_at, batch, replace_machine
 
 
 class Messages(TypedDict, total=False):

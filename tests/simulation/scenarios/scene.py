@@ -12,15 +12,15 @@ from typing import Any, TypeAlias
 
 import pytest
 
-from raft_actors.application import applier
-from raft_actors.application.applier import Applier
-from raft_actors.application.settings import SessionLimits
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import TransferEnded
 from raft_actors.core.types import MemberId
 from raft_actors.protocol.application_messages import ReadAnswer, ReadAt
 from raft_actors.protocol.client_messages import Attempt, Done, QueryDone
 from raft_actors.protocol.codec import split_fragments
+from raft_actors.server import applier
+from raft_actors.server.applier import Applier
+from raft_actors.server.settings import SessionLimits
 from raft_actors.storage.log_state import LogState
 from tests.simulation.group.administration import AdministeredPeer
 from tests.simulation.group.application import SteppedApplication

@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raft_actors.application.machine import BatchMachine, create_machine
-from raft_actors.application.ports import LinkToPeer
-from raft_actors.application.reads import Known
 from raft_actors.core.types import LogIndex
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.server.store_server import StoreServer
 from raft_actors.protocol.application_messages import AskReadLease, ReadAnswer, ReadAt, ReadRequest
 from raft_actors.protocol.client_messages import ANSWER, QUERY_ANSWER, decode_submit
+from raft_actors.server.machine import BatchMachine, create_machine
+from raft_actors.server.ports import LinkToPeer
+from raft_actors.server.reads import Known
 from raft_actors.simulation.member.server import Fail, Reply, ServerProcess
 
 if TYPE_CHECKING:

@@ -9,9 +9,9 @@ import random
 from dataclasses import dataclass, fields
 from typing import Any, Final, TypeAlias
 
-from raft_actors.application.settings import HostLimits, SessionLimits
 from raft_actors.client.limits import ClientLimits
 from raft_actors.config import RaftConfig
+from raft_actors.server.settings import HostLimits, SessionLimits
 from raft_actors.simulation.durations import Durations, RangeMs
 
 Range: TypeAlias = tuple[int, int]

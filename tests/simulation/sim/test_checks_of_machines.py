@@ -12,17 +12,17 @@ from typing import Any, Final
 import pytest
 
 from raft_actors.analysis.checker.history import Found, Op, Outcome, Result, Written
-from raft_actors.application.applier import Applier
-from raft_actors.application.sessions import AppliedBatch
-from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.kv.errors import VERSION_MISMATCH
 from raft_actors.kv.protocol.results import encode_number, encode_rejection
+from raft_actors.server.applier import Applier
+from raft_actors.server.sessions import AppliedBatch
+from raft_actors.server.settings import HostLimits, SessionLimits, Ticket
 from tests.simulation.group.checks import Checks, bounds, clients, machines
 from tests.simulation.group.checks.clients import NOTHING
 from tests.simulation.rig.rig import Group
 from tests.simulation.sim.world import Simulation, WorldFailed
-from tests.support.application.builders import apply, attached_applier, attempt, batch, entry, submit
+from tests.support.server.builders import apply, attached_applier, attempt, batch, entry, submit
 from tests.support.simulation.broken_worlds import (
     breaks,
     group_at_rest,

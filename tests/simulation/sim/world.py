@@ -15,8 +15,6 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from raft_actors.analysis.checker.history import UNSEEN, Mismatch, Op, Outcome
-from raft_actors.application import applier
-from raft_actors.application.machine import MachineSource
 from raft_actors.cluster.keeper import plan
 from raft_actors.config import RaftConfig
 from raft_actors.core.configuration import majority
@@ -30,6 +28,8 @@ from raft_actors.kv.protocol.commands import ConditionKind
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.peer.snapshots.files import FileOrder, NameSnapshot
 from raft_actors.protocol.codec import Codec
+from raft_actors.server import applier
+from raft_actors.server.machine import MachineSource
 from raft_actors.simulation.durations import draw_us
 from raft_actors.simulation.timeline import SECOND_US, SimulatedProcess
 from raft_actors.simulation.world import World

@@ -17,10 +17,6 @@ from functools import partial
 from itertools import count
 from typing import Any, cast
 
-from raft_actors.application.applier import Applier
-from raft_actors.application.machine import StateMachine
-from raft_actors.application.proposals import Proposal
-from raft_actors.application.settings import SessionLimits
 from raft_actors.client.batcher import Batcher
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind, OperationReport, Result, ServerCall
@@ -41,7 +37,11 @@ from raft_actors.protocol.client_messages import (
     from_cluster,
 )
 from raft_actors.protocol.codec import Codec
-from tests.support.application.builders import Journal
+from raft_actors.server.applier import Applier
+from raft_actors.server.machine import StateMachine
+from raft_actors.server.proposals import Proposal
+from raft_actors.server.settings import SessionLimits
+from tests.support.server.builders import Journal
 
 
 class FakeGroup(MemoryGroup):

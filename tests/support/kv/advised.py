@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.process import advice
+from raft_actors.addons.durable_actors.process import advice
 
 
 def durable(*bases: type, **settings: Any) -> Any:

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import msgpack
 
-from raft_actors.application import settings as application_settings
-from raft_actors.application.applier import STATE_FORMAT
-from raft_actors.application.settings import ApplicationSettings, SessionLimits
 from raft_actors.core.entries import Configuration, Genesis, Member, SnapshotMeta
 from raft_actors.core.types import GENESIS_ID, DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.kv.config import MACHINE_VERSION, Limits
 from raft_actors.protocol.codec import pack_fields
 from raft_actors.protocol.entries import cluster_id_of
+from raft_actors.server import settings as application_settings
+from raft_actors.server.applier import STATE_FORMAT
+from raft_actors.server.settings import ApplicationSettings, SessionLimits
 from raft_actors.storage.backups import BackupWriter
 from raft_actors.storage.records import Identity
 from raft_actors.storage.snapshots import SnapshotHeader

@@ -7,9 +7,9 @@ from typing import Final
 
 import pytest
 
-from raft_actors.kv.durable_actors.layout import Changes
-from raft_actors.kv.durable_actors.state.changes.diffs import container, tracking
-from raft_actors.kv.durable_actors.state.changes.diffs.container import ContainerUpdate, TrackedContainer
+from raft_actors.addons.durable_actors.layout import Changes
+from raft_actors.addons.durable_actors.state.changes.diffs import container, tracking
+from raft_actors.addons.durable_actors.state.changes.diffs.container import ContainerUpdate, TrackedContainer
 
 SHIFTS_MAX: Final = 6
 

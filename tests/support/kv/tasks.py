@@ -9,12 +9,12 @@ from collections.abc import Callable
 from typing import Any
 
 from raft_actors import kv
+from raft_actors.addons.serve.blocking import run_blocking
+from raft_actors.addons.serve.config import AdapterConfig, QueueConfig
+from raft_actors.addons.serve.consumer import Consumer
+from raft_actors.addons.serve.handlers import Handlers
+from raft_actors.addons.serve.tasks import Tasks
 from raft_actors.kv import testing
-from raft_actors.serve.blocking import run_blocking
-from raft_actors.serve.config import AdapterConfig, QueueConfig
-from raft_actors.serve.consumer import Consumer
-from raft_actors.serve.handlers import Handlers
-from raft_actors.serve.tasks import Tasks
 from tests.support.kv.waiters import LONG_S, until
 
 EXPIRY_S = 16

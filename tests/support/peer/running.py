@@ -10,9 +10,6 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from raft_actors.application.applier import Applier
-from raft_actors.application.flushes import Flushes
-from raft_actors.application.settings import SessionLimits
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import MemberId, Role
@@ -25,9 +22,12 @@ from raft_actors.peer.runtime import Runtime
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Attach, ClusterId, Epoch
 from raft_actors.protocol.slices import SLICE, Slice, StateSlicer
+from raft_actors.server.applier import Applier
+from raft_actors.server.flushes import Flushes
+from raft_actors.server.settings import SessionLimits
 from raft_actors.simulation.member.memory_storage import MemoryDisk, MemoryStorage
 from tests.simulation.rig.disks import GROUP, directory_id
-from tests.support.application.builders import Journal
+from tests.support.server.builders import Journal
 
 DAEMONS = {
     "engine",

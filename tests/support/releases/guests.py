@@ -10,7 +10,7 @@ from optuna import create_study, load_study
 from optuna.storages import JournalStorage
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.layout import BUNDLED_FORMAT, ActorKeys
+from raft_actors.addons.durable_actors.layout import BUNDLED_FORMAT, ActorKeys
 from raft_actors.optuna import JournalBackend
 from raft_actors.serve import TaskUnprocessable
 from tests.support.kv.tasks import App

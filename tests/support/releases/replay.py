@@ -7,8 +7,6 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
-from raft_actors.application.applier import Applier
-from raft_actors.application.settings import SessionLimits
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.formats import ARCHIVE_FORMAT
 from raft_actors.archive.reading import PointReader
@@ -25,6 +23,8 @@ from raft_actors.kv.server.queue_entries import EntryState
 from raft_actors.kv.server.snapshot import SnapshotContent, read_snapshot
 from raft_actors.protocol.application_messages import Apply, Epoch
 from raft_actors.protocol.batches import split_batches
+from raft_actors.server.applier import Applier
+from raft_actors.server.settings import SessionLimits
 from raft_actors.storage.backups import BackupReader
 from raft_actors.storage.records import FORMAT_VERSION
 from raft_actors.storage.wal import FileStorage

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.store import unreserved
 
 FOLDER = Path(__file__).parent
 SUFFIX = ".code.json"

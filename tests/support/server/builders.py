@@ -5,11 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from raft_actors.application.applier import Applier
-from raft_actors.application.machine import BatchMachine, StateMachine
-from raft_actors.application.proposals import Proposal
-from raft_actors.application.sessions import Sessions
-from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
 from raft_actors.core.entries import Command, Entry, Noop, Payload
 from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.protocol.application_messages import (
@@ -29,6 +24,11 @@ from raft_actors.protocol.batches import (
 )
 from raft_actors.protocol.client_messages import Answer, Attempt, Done, QueryAnswer, QueryDone
 from raft_actors.protocol.codec import join_fragments
+from raft_actors.server.applier import Applier
+from raft_actors.server.machine import BatchMachine, StateMachine
+from raft_actors.server.proposals import Proposal
+from raft_actors.server.sessions import Sessions
+from raft_actors.server.settings import HostLimits, SessionLimits, Ticket
 
 EPOCH = Epoch(b"epoch-0123456789")
 OTHER_EPOCH = Epoch(b"epoch-9876543210")

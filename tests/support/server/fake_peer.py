@@ -13,13 +13,13 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from types import TracebackType
 
-from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.common.system import bind, socket_address
 from raft_actors.core.types import DirectoryId, LogIndex
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Attach, Attached, ClusterId
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
-from tests.support.application.builders import encoded
+from raft_actors.server.settings import ApplicationSettings, SessionLimits, encode_settings
+from tests.support.server.builders import encoded
 
 LONG_S = 20.0
 CLUSTER = ClusterId(b"cluster-01234567")

@@ -46,7 +46,7 @@ from raft_actors.protocol.client_messages import (
 from raft_actors.protocol.codec import COUNT_MAX, Codec
 from raft_actors.protocol.rejections import MachineStopped
 from raft_actors.protocol.slices import SLICE, SLICE_REQUEST, Slice, SliceRequest
-from tests.support.application.builders import EPOCH
+from tests.support.server.builders import EPOCH
 
 CLUSTER = ClusterId(b"cluster-12345678")
 DIRECTORY = DirectoryId(b"directory-123456")

@@ -174,7 +174,7 @@ class TestHelp:
                     runpy.run_module("raft_actors.kv")
                 except SystemExit as end:
                     assert end.code == exit_code, words
-                assert words != ["--help"] or "raft_actors.kv.durable_actors" not in sys.modules
+                assert words != ["--help"] or "raft_actors.addons.durable_actors" not in sys.modules
         """
         command = [sys.executable, "-c", textwrap.dedent(program)]
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)

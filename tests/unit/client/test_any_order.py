@@ -13,11 +13,11 @@ from collections import Counter
 
 import pytest
 
-from raft_actors.application.settings import SessionLimits
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind, ServerCall
 from raft_actors.core.types import WriteClass
 from raft_actors.protocol.application_messages import LogFull, Overloaded
+from raft_actors.server.settings import SessionLimits
 from tests.support.client.world import FakeGroup, Rig, applied
 
 EFFECTS = ("deliver", "lose", "mute", "fail", "break", "reject", "hold")

@@ -23,9 +23,9 @@ from raft_actors.client.operation import Operation, OperationKind, OperationRepo
 from raft_actors.client.sender import NOT_SENT, SENT, GroupClient, Observe
 from raft_actors.errors import ClientClosed, OperationError, Overloaded
 from raft_actors.kv.protocol.requests import StoreRequest
-from tests.support.application.builders import Journal
 from tests.support.client.interrupts import submit
 from tests.support.client.world import FakeServers
+from tests.support.server.builders import Journal
 
 LONG_S = 30.0
 

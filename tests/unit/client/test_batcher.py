@@ -29,8 +29,8 @@ from raft_actors.protocol.client_messages import (
     decode_query,
 )
 from raft_actors.protocol.codec import join_fragments
-from tests.support.application.builders import Journal
 from tests.support.client.world import FakeGroup, Rig, applied, attempt_at, submits
+from tests.support.server.builders import Journal
 
 
 class TestBatches:

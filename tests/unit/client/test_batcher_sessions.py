@@ -13,13 +13,13 @@ from typing import cast
 
 import pytest
 
-from raft_actors.application.settings import SessionLimits
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind, ServerCall
 from raft_actors.protocol.application_messages import Overloaded as ServerOverloaded
+from raft_actors.server.settings import SessionLimits
 from tests.support import error_cases
-from tests.support.application.builders import Journal
 from tests.support.client.world import FakeGroup, Rig, applied, attempt_at, submits
+from tests.support.server.builders import Journal
 
 
 def sent(rig: Rig) -> list[tuple[int, int, int, int | None, int]]:

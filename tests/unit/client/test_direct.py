@@ -33,12 +33,12 @@ from raft_actors.errors import ClientClosed, OperationError, Timeout
 from raft_actors.protocol.client_messages import decode_query
 from raft_actors.recording.recorder import RowBuffer
 from raft_actors.sockets import server_link
-from tests.support.application.builders import Journal
 from tests.support.client.interrupts import LONG_S, at_each_line, ctrl_c_at_each_line, submit
 from tests.support.client.sockets import NearServers
 from tests.support.client.world import FakeServers, Rig
 from tests.support.kv.watched import WatchedServers
 from tests.support.peer.running import wait_for
+from tests.support.server.builders import Journal
 
 ATTEMPT_MS = 60_000
 """No attempt is late unless the test moves the clock."""

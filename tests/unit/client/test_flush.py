@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import pytest
 
-from raft_actors.application.flushes import HOLD_MS
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind
 from raft_actors.core.types import LogIndex
@@ -22,6 +21,7 @@ from raft_actors.errors import (
 )
 from raft_actors.protocol import rejections
 from raft_actors.protocol.client_messages import ANSWER, QUERY_ANSWER, NoArchive, Uploading, decode_query
+from raft_actors.server.flushes import HOLD_MS
 from tests.support import error_cases
 from tests.support.client.world import Rig
 

@@ -22,10 +22,10 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.common.clock import ClientRuntime
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, ConfigError, OperationError, Overloaded, Timeout
-from tests.support.application.builders import Journal
 from tests.support.client.interrupts import LONG_S, at_each_line, client, ctrl_c_at_each_line, query, submit
 from tests.support.client.world import FakeGroup, FakeServers
 from tests.support.peer.running import wait_for
+from tests.support.server.builders import Journal
 
 
 def failure(future: Future[bytes]) -> OperationError:

@@ -1,4 +1,4 @@
-"""`ClientSession` numbers a client's batches, so that the group applies each once (see application/sessions.py).
+"""`ClientSession` numbers a client's batches, so that the group applies each once (see server/sessions.py).
 
 `new_batch()` makes the next batch. Its `opens` is the log index with which the session opens, and its `acked_below`
 says that no lower sequence number will be retried. A *barrier write* is an empty batch that only delivers
@@ -10,7 +10,7 @@ from __future__ import annotations
 import pytest
 
 from raft_actors.client.operation import ClientSession
-from tests.support.application.builders import client
+from tests.support.server.builders import client
 
 
 def new_session() -> ClientSession:

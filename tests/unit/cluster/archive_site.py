@@ -10,8 +10,6 @@ from typing import Any
 
 import pytest
 
-from raft_actors.application.actor import ApplicationActor
-from raft_actors.application.machine import Succession
 from raft_actors.cluster import nodes
 from raft_actors.cluster.clock import BlockingClock
 from raft_actors.cluster.keeper.archive_start import ArchiveStart
@@ -28,6 +26,8 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import (
     BucketError,
 )
+from raft_actors.server.actor import ApplicationActor
+from raft_actors.server.machine import Succession
 from raft_actors.storage.inspection import Holds, inspect_directory, quarantine
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id

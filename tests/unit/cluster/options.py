@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from raft_actors.application.actor import ApplicationActor
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.config import RaftConfig
-from tests.support.application.builders import Journal
+from raft_actors.server.actor import ApplicationActor
+from tests.support.server.builders import Journal
 
 
 def options_of(members: int, **others: Any) -> GroupOptions:

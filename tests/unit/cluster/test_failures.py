@@ -10,7 +10,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from raft_actors.application.server import RESTORING, Server
 from raft_actors.cluster.caller import lifecycle
 from raft_actors.cluster.caller.lifecycle import Blocked, each_reason_once
 from raft_actors.cluster.caller.status import MemberStatus, blocked_by, low_priority
@@ -18,7 +17,8 @@ from raft_actors.cluster.members.actors import CRASHES_WITHIN_S, Crashes
 from raft_actors.common.failures import FORGET_S, REPEATS_MIN, Failures
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, StartFailed
-from tests.support.application.builders import Journal
+from raft_actors.server.server import RESTORING, Server
+from tests.support.server.builders import Journal
 
 
 class Clock:

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from raft_actors.application.actor import server_actor_options
 from raft_actors.cluster.caller import keeper_creation
 from raft_actors.cluster.keeper.actor import keeper_actor_options
 from raft_actors.cluster.members import actors
@@ -26,6 +25,7 @@ from raft_actors.network import priority
 from raft_actors.network.actors import create_or_find, in_fragments
 from raft_actors.network.priority import LOCAL_RAY_VARIABLE, NICENESS_VARIABLE, with_priority, with_priority_if_needed
 from raft_actors.peer.actor import peer_actor_options
+from raft_actors.server.actor import server_actor_options
 from raft_actors.storage.inspection import expand_root
 from tests.unit.cluster.options import options_of
 

@@ -14,7 +14,6 @@ import msgpack
 import pytest
 
 from raft_actors import kv
-from raft_actors.application.settings import SessionLimits
 from raft_actors.cluster.caller import backup as saving
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.settings.options import GroupOptions
@@ -23,6 +22,7 @@ from raft_actors.errors import BackupError, ConfigError, OperationError, Recover
 from raft_actors.kv.admin import backup
 from raft_actors.kv.config import Limits, encode_settings
 from raft_actors.protocol.codec import pack_fields
+from raft_actors.server.settings import SessionLimits
 from tests.support import error_cases
 from tests.support.cluster.world import FAST, Tally
 from tests.support.kv.backups import LIMITS, SESSIONS, STATE, saved, settings_of

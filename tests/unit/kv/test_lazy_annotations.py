@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.process.class_pickle import pickled_class
+from raft_actors.addons.durable_actors.process.class_pickle import pickled_class
 from raft_actors.kv.pickling import classes
 
 ACCOUNT = """

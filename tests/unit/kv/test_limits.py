@@ -9,7 +9,6 @@ import msgpack
 import pytest
 
 import raft_actors
-from raft_actors.application.settings import HostLimits
 from raft_actors.client.limits import ClientLimits
 from raft_actors.config import MIB, RaftConfig
 from raft_actors.errors import ConfigError, IncompatibleVersion
@@ -17,9 +16,10 @@ from raft_actors.kv.config import BATCH_BYTES_LARGEST, MACHINE_VERSION, Config, 
 from raft_actors.kv.errors import InvalidArgument, SizeLimitExceeded
 from raft_actors.kv.protocol.commands import encode_skip
 from raft_actors.kv.server.machine import KVMachine
+from raft_actors.server.settings import HostLimits
 from tests.support import error_cases
-from tests.support.application.builders import answers, attached_applier, attempt_at, submit
 from tests.support.client import world
+from tests.support.server.builders import answers, attached_applier, attempt_at, submit
 
 
 class TestValidation:

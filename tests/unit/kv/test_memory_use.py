@@ -12,8 +12,6 @@ from typing import Any
 
 import pytest
 
-from raft_actors.application.sessions import Sessions
-from raft_actors.application.settings import SessionLimits
 from raft_actors.client.operation import Request
 from raft_actors.config import MIB
 from raft_actors.kv.config import Limits
@@ -24,6 +22,8 @@ from raft_actors.kv.server import change_log
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.protocol.batches import Batch, ClientId
 from raft_actors.protocol.codec import join_fragments
+from raft_actors.server.sessions import Sessions
+from raft_actors.server.settings import SessionLimits
 
 LARGE = Limits(value_bytes_max=32 * MIB, batch_bytes_max=64 * MIB)
 VALUE_BYTES = 10 * MIB

@@ -11,8 +11,6 @@ import msgpack
 import pytest
 
 from raft_actors import kv
-from raft_actors.application.actor import ApplicationActor
-from raft_actors.application.settings import decode_settings as decode_application_settings
 from raft_actors.cluster.settings.compatibility import judge_version
 from raft_actors.core.types import MemberId
 from raft_actors.errors import IncompatibleVersion
@@ -20,6 +18,8 @@ from raft_actors.kv.admin.backup import SavedStore
 from raft_actors.kv.config import MACHINE_VERSION, decode_settings
 from raft_actors.kv.server.actor import KVServer
 from raft_actors.network.names import MIGRATION
+from raft_actors.server.actor import ApplicationActor
+from raft_actors.server.settings import decode_settings as decode_application_settings
 from raft_actors.storage.backups import BackupReader
 from raft_actors.storage.inspection import read_settings
 from tests.support import error_cases

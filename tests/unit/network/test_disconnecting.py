@@ -10,9 +10,9 @@ from unittest import mock
 import pytest
 import ray
 
+from raft_actors.addons.durable_actors.process import kept_arguments
 from raft_actors.errors import UnsupportedEnvironment
 from raft_actors.faults.model import wire
-from raft_actors.kv.durable_actors.process import kept_arguments
 from raft_actors.network import actors, disconnecting
 from tests.support.kv.waiters import until
 

@@ -15,9 +15,10 @@ import pytest
 from optuna.storages import JournalStorage
 
 from raft_actors import kv
+from raft_actors.addons.optuna import journal
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.testing import memory_store
-from raft_actors.optuna import JournalBackend, journal
+from raft_actors.optuna import JournalBackend
 from tests.support.kv.waiters import LONG_S, recreate, restore
 from tests.support.kv.watched import WatchedServers
 

@@ -37,9 +37,9 @@ from raft_actors.protocol.application_messages import (
 )
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 from raft_actors.protocol.slices import Slice
-from tests.support.application.builders import EPOCH, Committed, apply_request
-from tests.support.application.fake_peer import attached, fresh_address
 from tests.support.peer.running import LONG_S, wait_for
+from tests.support.server.builders import EPOCH, Committed, apply_request
+from tests.support.server.fake_peer import attached, fresh_address
 
 ATTACH = application_messages.ATTACH.encode(
     Attach(epoch=Epoch(EPOCH), cluster_id=None, applied_index=LogIndex(0), hash_points=(), provenance=None)

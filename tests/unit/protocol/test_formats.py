@@ -14,8 +14,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.application.machine import create_machine
-from raft_actors.application.settings import ApplicationSettings, SessionLimits, decode_settings, encode_settings
 from raft_actors.core.entries import Command, Configuration, Entry, Noop
 from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.errors import ConfigError
@@ -29,8 +27,10 @@ from raft_actors.protocol.client_messages import (
     ANSWER,
 )
 from raft_actors.protocol.codec import ITEMS_MAX, Codec, Malformed
-from tests.support.application.builders import EPOCH, Journal
-from tests.support.application.messages import MESSAGES
+from raft_actors.server.machine import create_machine
+from raft_actors.server.settings import ApplicationSettings, SessionLimits, decode_settings, encode_settings
+from tests.support.server.builders import EPOCH, Journal
+from tests.support.server.messages import MESSAGES
 from tests.support.strategies import CHARACTERS
 
 anything = st.recursive(

@@ -22,6 +22,9 @@ import ray
 from ray.exceptions import ActorDiedError, GetTimeoutError, OutOfMemoryError
 
 from raft_actors import __version__, analysis, endpoint, kv
+from raft_actors.addons.durable_actors.monitoring.measuring import ActorMeter, CallMeasurement
+from raft_actors.addons.durable_actors.monitoring.recording import ActorRecording
+from raft_actors.addons.durable_actors.process.interface import LocalProcess
 from raft_actors.client import discovery, remote_recorder
 from raft_actors.client.discovery import recorder_of
 from raft_actors.client.operation_rows import Records
@@ -30,9 +33,6 @@ from raft_actors.cluster import recorder
 from raft_actors.cluster.recorder import RunRecorder
 from raft_actors.common.system import boot_id
 from raft_actors.errors import IncompatibleVersion, RecorderUnreachable
-from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter, CallMeasurement
-from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
-from raft_actors.kv.durable_actors.process.interface import LocalProcess
 from raft_actors.recording.columns import Lines, lines_of
 from raft_actors.recording.fingerprints import Fingerprinter
 from raft_actors.recording.recorder import RunClock

@@ -19,7 +19,7 @@ from raft_actors.relay.forwarder import Forwarder
 from raft_actors.relay.relayed_calls import REPLY_BYTES_MAX, RelayedCalls
 from raft_actors.sockets.client_listener import Reply
 from raft_actors.sockets.server_link import LinkEnded, NoAnswer, ServerLink
-from tests.support.application.fake_peer import LONG_S, fresh_address, until
+from tests.support.server.fake_peer import LONG_S, fresh_address, until
 
 
 class Server:

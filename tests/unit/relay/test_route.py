@@ -26,8 +26,8 @@ from raft_actors.relay.route import (
     RelayRoute,
 )
 from raft_actors.sockets.server_link import NoAnswer, NotSent
-from tests.support.application.fake_peer import fresh_address
 from tests.support.client.links import Link
+from tests.support.server.fake_peer import fresh_address
 
 CALL_S = 0.01
 

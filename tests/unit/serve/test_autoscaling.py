@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from raft_actors import UnknownStore, kv
+from raft_actors.addons.serve import autoscaling
 from raft_actors.kv.testing import ManualClock
-from raft_actors.serve import QueueLengthPolicy, autoscaling
+from raft_actors.serve import QueueLengthPolicy
 from tests.support.kv.tasks import App, Gate
 from tests.support.kv.waiters import LONG_S, until
 

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
+from raft_actors.addons.serve import batches, processing
+from raft_actors.addons.serve.blocking import run_blocking
 from raft_actors.kv.testing import ManualClock
-from raft_actors.serve import batches, processing
-from raft_actors.serve.blocking import run_blocking
 from tests.support.kv.tasks import App, Gate
 from tests.support.kv.waiters import LONG_S, until
 

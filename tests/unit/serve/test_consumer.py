@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from raft_actors import UnknownStore, kv
+from raft_actors.addons.serve import replica
 from raft_actors.errors import DaemonFailed
 from raft_actors.kv.testing import ManualClock
-from raft_actors.serve import replica
 from tests.support.kv.tasks import EXPIRY_S, App, Gate, behind_a_decorator
 from tests.support.kv.waiters import LONG_S, until
 

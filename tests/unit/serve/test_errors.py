@@ -7,7 +7,7 @@ import inspect
 import pytest
 
 from raft_actors import kv, serve
-from raft_actors.serve.task_records import TaskRecord
+from raft_actors.addons.serve.task_records import TaskRecord
 from tests.support.kv.error_contract import ErrorContract
 
 pytestmark = pytest.mark.quick

@@ -17,15 +17,15 @@ from typing import Any
 import pytest
 
 from raft_actors import kv, serve
+from raft_actors.addons.serve import consumer as consuming
+from raft_actors.addons.serve import processing
+from raft_actors.addons.serve.processing import LOG
+from raft_actors.addons.serve.shortage import Shortage
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DaemonFailed
 from raft_actors.kv import testing
 from raft_actors.kv.testing import ManualClock
 from raft_actors.kv.testing.group import MemoryGroup
-from raft_actors.serve import consumer as consuming
-from raft_actors.serve import processing
-from raft_actors.serve.processing import LOG
-from raft_actors.serve.shortage import Shortage
 from tests.support import error_cases
 from tests.support.kv import task_errors
 from tests.support.kv.pickles import OnlyItsWriterReads

@@ -11,8 +11,8 @@ from contextlib import closing
 import pytest
 
 from raft_actors import kv
+from raft_actors.addons.serve import consumer
 from raft_actors.client.sender import GroupClient
-from raft_actors.serve import consumer
 from tests.support.kv.tasks import App, Gate
 from tests.support.kv.waiters import LONG_S, recreate, restore, until
 from tests.support.kv.watched import WatchedServers

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from raft_actors.application import actor as actor_module
-from raft_actors.application import server as server_module
-from tests.support.application.fake_peer import LONG_S
-from tests.unit.application.running import Context
+from raft_actors.server import actor as actor_module
+from raft_actors.server import server as server_module
+from tests.support.server.fake_peer import LONG_S
+from tests.unit.server.running import Context
 
 
 @pytest.fixture

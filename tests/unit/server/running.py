@@ -13,8 +13,6 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
-from raft_actors.application.actor import ApplicationActor
-from raft_actors.application.machine import MachineSource
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Applied, Attached, ReadAt
@@ -30,9 +28,11 @@ from raft_actors.protocol.client_messages import (
     encode_submit,
 )
 from raft_actors.protocol.frames import IpcKind
-from tests.support.application import builders
-from tests.support.application.builders import Journal, batch
-from tests.support.application.fake_peer import CLUSTER, LONG_S, Connection, FakePeer, attached, until
+from raft_actors.server.actor import ApplicationActor
+from raft_actors.server.machine import MachineSource
+from tests.support.server import builders
+from tests.support.server.builders import Journal, batch
+from tests.support.server.fake_peer import CLUSTER, LONG_S, Connection, FakePeer, attached, until
 
 LONG_MS = int(LONG_S * 1000)
 

@@ -14,10 +14,6 @@ import time
 
 import pytest
 
-from raft_actors.application import actor as actor_module
-from raft_actors.application import server as server_module
-from raft_actors.application.actor import ApplicationActor
-from raft_actors.application.proposals import DUPLICATE
 from raft_actors.common.process import GIVE_BACK_BYTES
 from raft_actors.core.entries import Command
 from raft_actors.core.types import LogIndex, MemberId
@@ -45,9 +41,13 @@ from raft_actors.protocol.client_messages import (
 from raft_actors.protocol.frames import IpcFrame, IpcKind
 from raft_actors.protocol.rejections import MachineStopped
 from raft_actors.relay.bundles import RELAY_ID_BYTES, decode_frames, encode_frames
-from tests.support.application.builders import Committed, Journal, apply_request, batch, encoded, entry, noop
-from tests.support.application.fake_peer import CLUSTER, LONG_S, attached, until
-from tests.unit.application.running import LONG_MS, Context, Pair, answer_read, done, found, run_with_actor
+from raft_actors.server import actor as actor_module
+from raft_actors.server import server as server_module
+from raft_actors.server.actor import ApplicationActor
+from raft_actors.server.proposals import DUPLICATE
+from tests.support.server.builders import Committed, Journal, apply_request, batch, encoded, entry, noop
+from tests.support.server.fake_peer import CLUSTER, LONG_S, attached, until
+from tests.unit.server.running import LONG_MS, Context, Pair, answer_read, done, found, run_with_actor
 
 pytestmark = pytest.mark.usefixtures("context")
 
@@ -187,7 +187,7 @@ class TestALongApplyCall:
 
     @pytest.fixture(autouse=True)
     def every_step_uses_up_a_turn(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr("raft_actors.application.peer_link.ITERATION_S", 0.0)
+        monkeypatch.setattr("raft_actors.server.peer_link.ITERATION_S", 0.0)
 
     def test_the_loop_runs_between_entries_and_later_frames_keep_their_order(self) -> None:
         async def scenario(pair: Pair) -> None:
@@ -314,8 +314,8 @@ class TestCommands:
         run_with_actor(scenario)
 
     def test_a_batch_queued_behind_a_late_round_is_proposed_by_a_timer(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr("raft_actors.application.pipeline.LATE_MS", 20)
-        monkeypatch.setattr("raft_actors.application.pipeline.WORK_MS_MIN", LONG_MS)
+        monkeypatch.setattr("raft_actors.server.pipeline.LATE_MS", 20)
+        monkeypatch.setattr("raft_actors.server.pipeline.WORK_MS_MIN", LONG_MS)
 
         async def scenario(pair: Pair) -> None:
             peer, request = await pair.attached()

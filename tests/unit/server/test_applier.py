@@ -12,10 +12,6 @@ from weakref import ref
 
 import pytest
 
-from raft_actors.application import applier as applier_module
-from raft_actors.application.applier import PEER_GONE, STOPPED, ApplicationStopped, Applier
-from raft_actors.application.reads import READ_DEADLINE
-from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
 from raft_actors.core.entries import Command, Configuration
 from raft_actors.core.types import LogIndex
 from raft_actors.protocol.application_messages import (
@@ -29,7 +25,11 @@ from raft_actors.protocol.application_messages import (
 from raft_actors.protocol.batches import Unreadable, encode_batch
 from raft_actors.protocol.client_messages import Attempt, QueryDone
 from raft_actors.protocol.codec import split_fragments
-from tests.support.application.builders import (
+from raft_actors.server import applier as applier_module
+from raft_actors.server.applier import PEER_GONE, STOPPED, ApplicationStopped, Applier
+from raft_actors.server.reads import READ_DEADLINE
+from raft_actors.server.settings import HostLimits, SessionLimits, Ticket
+from tests.support.server.builders import (
     EPOCH,
     LATE_MS,
     OTHER_EPOCH,

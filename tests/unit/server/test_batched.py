@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from raft_actors.application.machine import BatchMachine
+from raft_actors.server.machine import BatchMachine
 
 
 class Plain:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raft_actors.application.callers import COUNT_MAX, RecentCallers
 from raft_actors.protocol.client_messages import CALLER_REMEMBERED_MS
+from raft_actors.server.callers import COUNT_MAX, RecentCallers
 
 
 def test_a_client_counts_once_and_until_its_latest_call_is_old() -> None:

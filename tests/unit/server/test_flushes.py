@@ -11,7 +11,6 @@ from dataclasses import replace
 
 import pytest
 
-from raft_actors.application import server as server_module
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol.watch import decode_answer
@@ -38,9 +37,10 @@ from raft_actors.protocol.client_messages import (
 from raft_actors.protocol.codec import split_fragments
 from raft_actors.protocol.frames import IpcFrame, IpcKind
 from raft_actors.relay.bundles import RELAY_ID_BYTES, decode_frames, encode_frames
-from tests.support.application.builders import apply_request, entry
-from tests.support.application.fake_peer import Connection, until
-from tests.unit.application.running import LONG_MS, Pair, answer_read, decoded, run_with_actor
+from raft_actors.server import server as server_module
+from tests.support.server.builders import apply_request, entry
+from tests.support.server.fake_peer import Connection, until
+from tests.unit.server.running import LONG_MS, Pair, answer_read, decoded, run_with_actor
 
 pytestmark = pytest.mark.usefixtures("context")
 

@@ -1,6 +1,6 @@
 """`Sessions.fields()` iterates over the session table for a snapshot, while later entries keep changing that table.
 
-It must yield the table as it was at the call, without copying it all at once (application/frozen.py). `Reader` compares
+It must yield the table as it was at the call, without copying it all at once (server/frozen.py). `Reader` compares
 the iterator with a plain copy made at the same moment.
 """
 
@@ -16,12 +16,12 @@ from typing import Any, Final
 
 import pytest
 
-from raft_actors.application.frozen import BLOCK_KEYS_MAX
-from raft_actors.application.sessions import Sessions
-from raft_actors.application.settings import SessionLimits
 from raft_actors.protocol.batches import Batch, ClientId
 from raft_actors.protocol.codec import join_fragments
-from tests.support.application.builders import batch, clients_of
+from raft_actors.server.frozen import BLOCK_KEYS_MAX
+from raft_actors.server.sessions import Sessions
+from raft_actors.server.settings import SessionLimits
+from tests.support.server.builders import batch, clients_of
 
 LIMITS = SessionLimits(commands_max=5, sessions_max=7, idle_ms_max=100)
 

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from raft_actors import Durations, kv, simulate
-from raft_actors.application import server
-from raft_actors.application.applier import Applier
-from raft_actors.application.gate import GAP_S_MIN, LATE_CLIENTS_MAX, TIMEOUT_MS_MIN, WAIT_S_MAX, Gate
 from raft_actors.client.sender import LOOP_PAUSES
 from raft_actors.core.types import WriteClass
 from raft_actors.protocol.client_messages import decode_submit
+from raft_actors.server import server
+from raft_actors.server.applier import Applier
+from raft_actors.server.gate import GAP_S_MIN, LATE_CLIENTS_MAX, TIMEOUT_MS_MIN, WAIT_S_MAX, Gate
 
 
 def after_a_round(*clients: bytes, took_s: float = 0.008) -> Gate:

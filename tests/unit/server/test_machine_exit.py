@@ -7,13 +7,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from raft_actors.application.applier import ApplicationStopped, Applier
-from raft_actors.application.machine import create_machine
-from raft_actors.application.settings import SessionLimits, Ticket
 from raft_actors.core.types import DirectoryId, LogIndex
 from raft_actors.protocol.application_messages import Provenance
 from raft_actors.protocol.client_messages import QueryDone
-from tests.support.application.builders import (
+from raft_actors.server.applier import ApplicationStopped, Applier
+from raft_actors.server.machine import create_machine
+from raft_actors.server.settings import SessionLimits, Ticket
+from tests.support.server.builders import (
     LATE_MS,
     Journal,
     apply,

@@ -13,9 +13,6 @@ from typing import Any
 import pytest
 from ray.exceptions import GetTimeoutError, ObjectLostError, ObjectStoreFullError, RayActorError
 
-from raft_actors.application import snapshot_transfer
-from raft_actors.application.snapshot_download import RETRY_S, STALL_TIMEOUT_S, SnapshotDownload
-from raft_actors.application.snapshot_transfer import read_snapshot
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, Term
 from raft_actors.errors import SnapshotFailed, SnapshotGone
 from raft_actors.network import object_store
@@ -34,6 +31,9 @@ from raft_actors.protocol.slices import (
     StateSlicer,
     describe,
 )
+from raft_actors.server import snapshot_transfer
+from raft_actors.server.snapshot_download import RETRY_S, STALL_TIMEOUT_S, SnapshotDownload
+from raft_actors.server.snapshot_transfer import read_snapshot
 
 LAST = EntryId(Term(2), LogIndex(9))
 RESTORE = Restore(cluster_id=ClusterId(b"cluster-01234567"), settings=b"", term=Term(2), index=LogIndex(9))

@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 from ray.exceptions import RayError
 
-from raft_actors.application import peer_link as peer_end_module
-from raft_actors.application.peer_link import PeerEnd
 from raft_actors.core.types import MemberId
 from raft_actors.protocol.peer_messages import PeerEnded, decode_ended
-from tests.support.application.fake_peer import CLUSTER, attached, until
+from raft_actors.server import peer_link as peer_end_module
+from raft_actors.server.peer_link import PeerEnd
+from tests.support.server.fake_peer import CLUSTER, attached, until
 
 QUIET_S = 0.05
 

@@ -14,9 +14,6 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from raft_actors.application import peer_link
-from raft_actors.application.peer_link import PeerConnector, PeerLink
-from raft_actors.application.proposals import Proposal
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import (
@@ -29,8 +26,11 @@ from raft_actors.protocol.application_messages import (
     WrongEpoch,
 )
 from raft_actors.protocol.frames import PROPOSED_CLASSES, IpcKind
-from tests.support.application.builders import EPOCH, apply_request, encoded, entry
-from tests.support.application.fake_peer import LONG_S, Connection, FakePeer, attached, ending, fresh_address
+from raft_actors.server import peer_link
+from raft_actors.server.peer_link import PeerConnector, PeerLink
+from raft_actors.server.proposals import Proposal
+from tests.support.server.builders import EPOCH, apply_request, encoded, entry
+from tests.support.server.fake_peer import LONG_S, Connection, FakePeer, attached, ending, fresh_address
 
 READ_AT = ReadAt(index=LogIndex(9))
 ATTACH = Attach(epoch=EPOCH, cluster_id=None, applied_index=LogIndex(0), hash_points=(), provenance=None)

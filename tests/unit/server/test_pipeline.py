@@ -11,12 +11,12 @@ from dataclasses import replace
 
 import pytest
 
-from raft_actors.application.pipeline import LARGE_BYTES, LARGE_COMMANDS, LATE_MS
-from raft_actors.application.proposals import Proposal
 from raft_actors.core.types import WriteClass
 from raft_actors.network.slots import RECENT_MS
 from raft_actors.protocol.application_messages import Overloaded
-from tests.support.application.builders import apply, attached_applier, attempt, entry_of, sequences_in, submit
+from raft_actors.server.pipeline import LARGE_BYTES, LARGE_COMMANDS, LATE_MS
+from raft_actors.server.proposals import Proposal
+from tests.support.server.builders import apply, attached_applier, attempt, entry_of, sequences_in, submit
 
 FAST_MS, SLOW_MS = 2, 40
 

@@ -12,17 +12,6 @@ from dataclasses import replace
 
 import pytest
 
-from raft_actors.application.applier import PEER_GONE, Applier
-from raft_actors.application.pipeline import LARGE_BYTES
-from raft_actors.application.proposals import (
-    DEADLINE,
-    DUPLICATE,
-    JOINED_TOO_MANY,
-    LEADERSHIP_LOST,
-    PEER_CHANGED,
-    Proposal,
-)
-from raft_actors.application.settings import HostLimits, SessionLimits
 from raft_actors.core.types import MemberId, WriteClass
 from raft_actors.errors import ConfigError
 from raft_actors.protocol.application_messages import (
@@ -34,7 +23,18 @@ from raft_actors.protocol.application_messages import (
 )
 from raft_actors.protocol.batches import Retired, SequenceTaken, WindowExceeded, join_batches
 from raft_actors.protocol.client_messages import TooLarge, Unknown
-from tests.support.application.builders import (
+from raft_actors.server.applier import PEER_GONE, Applier
+from raft_actors.server.pipeline import LARGE_BYTES
+from raft_actors.server.proposals import (
+    DEADLINE,
+    DUPLICATE,
+    JOINED_TOO_MANY,
+    LEADERSHIP_LOST,
+    PEER_CHANGED,
+    Proposal,
+)
+from raft_actors.server.settings import HostLimits, SessionLimits
+from tests.support.server.builders import (
     EPOCH,
     LATE_MS,
     OTHER_EPOCH,

@@ -9,8 +9,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from raft_actors.application import actor as actor_module
-from raft_actors.application.reads import RENEWAL_MS, WANTED_MS, ReadLease
 from raft_actors.core.entries import READ_LEASE_MS
 from raft_actors.core.types import LogIndex
 from raft_actors.protocol.application_messages import (
@@ -25,9 +23,11 @@ from raft_actors.protocol.application_messages import (
 )
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Consistency, Query, QueryAnswer, encode_query
 from raft_actors.protocol.frames import IpcKind
-from tests.support.application.builders import apply_request, entry
-from tests.support.application.fake_peer import Connection, until
-from tests.unit.application.running import LONG_MS, Pair, found, run_with_actor
+from raft_actors.server import actor as actor_module
+from raft_actors.server.reads import RENEWAL_MS, WANTED_MS, ReadLease
+from tests.support.server.builders import apply_request, entry
+from tests.support.server.fake_peer import Connection, until
+from tests.unit.server.running import LONG_MS, Pair, found, run_with_actor
 
 pytestmark = pytest.mark.usefixtures("context")
 

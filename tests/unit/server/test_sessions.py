@@ -15,8 +15,6 @@ from pathlib import Path
 
 import pytest
 
-from raft_actors.application.sessions import Sessions
-from raft_actors.application.settings import SessionLimits
 from raft_actors.errors import ConfigError
 from raft_actors.protocol.batches import (
     NO_SESSION,
@@ -31,7 +29,9 @@ from raft_actors.protocol.batches import (
     encode_outcomes,
 )
 from raft_actors.protocol.codec import FieldReader, join_fragments, pack_fields
-from tests.support.application.builders import Journal, batch, client, clients_of, computed, fence, result_count
+from raft_actors.server.sessions import Sessions
+from raft_actors.server.settings import SessionLimits
+from tests.support.server.builders import Journal, batch, client, clients_of, computed, fence, result_count
 
 HOUR_MS = 3_600_000
 
@@ -316,7 +316,7 @@ class TestEviction:
 def _hash_of_a_history(hash_seed: str) -> str:
     """What a fresh interpreter with this PYTHONHASHSEED makes of a history that drops many sessions."""
     return subprocess.run(
-        [sys.executable, "-c", "from tests.unit.application.test_sessions import print_a_history; print_a_history()"],
+        [sys.executable, "-c", "from tests.unit.server.test_sessions import print_a_history; print_a_history()"],
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
         cwd=Path(__file__).parents[3],
         check=True,

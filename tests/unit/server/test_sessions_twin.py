@@ -13,8 +13,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.application.sessions import Sessions
-from raft_actors.application.settings import SessionLimits
 from raft_actors.protocol.batches import (
     Batch,
     Computed,
@@ -25,7 +23,9 @@ from raft_actors.protocol.batches import (
     WindowExceeded,
 )
 from raft_actors.protocol.codec import join_fragments
-from tests.support.application.builders import batch, clients_of, fence, result_count
+from raft_actors.server.sessions import Sessions
+from raft_actors.server.settings import SessionLimits
+from tests.support.server.builders import batch, clients_of, fence, result_count
 
 LIMITS = SessionLimits(commands_max=4, result_bytes_max=12, sessions_max=3, idle_ms_max=20)
 SINGLE_COMMAND_LIMITS = replace(LIMITS, result_bytes_max=1_000)

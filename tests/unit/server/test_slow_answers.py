@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import pytest
 
-from raft_actors.application.reads import SLOW_ANSWER_BYTES_MAX, SLOW_ANSWERS_MAX, SLOW_QUERY_S, SlowAnswers
-from raft_actors.application.slow_attempts import BATCHES_MAX, RESULT_BYTES_MAX, SLOW_US, SlowAttempts
 from raft_actors.core.types import LogIndex
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, Unknown, encode_query
-from tests.support.application.builders import Journal, attempt, done
-from tests.unit.application.running import LONG_MS, Pair, found, run_with_actor
+from raft_actors.server.reads import SLOW_ANSWER_BYTES_MAX, SLOW_ANSWERS_MAX, SLOW_QUERY_S, SlowAnswers
+from raft_actors.server.slow_attempts import BATCHES_MAX, RESULT_BYTES_MAX, SLOW_US, SlowAttempts
+from tests.support.server.builders import Journal, attempt, done
+from tests.unit.server.running import LONG_MS, Pair, found, run_with_actor
 
 
 def query(batch_number: int, client: bytes = b"a") -> Query:

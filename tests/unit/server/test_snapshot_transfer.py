@@ -16,10 +16,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from raft_actors.application import snapshot_sender, snapshot_transfer
-from raft_actors.application.applier import Applier
-from raft_actors.application.settings import SessionLimits
-from raft_actors.application.versions import versions_of
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.errors import SnapshotFailed, SnapshotGone
 from raft_actors.protocol import application_messages
@@ -37,9 +33,13 @@ from raft_actors.protocol.client_messages import Unknown
 from raft_actors.protocol.codec import COUNT_MAX
 from raft_actors.protocol.frames import IpcKind
 from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, STEP_BYTES, Slice, checked
-from tests.support.application.builders import EPOCH, Journal, apply, apply_request, entry
-from tests.support.application.fake_peer import CLUSTER, LONG_S, SETTINGS, Connection, attached, until
-from tests.unit.application.running import Pair, found, run_with_actor
+from raft_actors.server import snapshot_sender, snapshot_transfer
+from raft_actors.server.applier import Applier
+from raft_actors.server.settings import SessionLimits
+from raft_actors.server.versions import versions_of
+from tests.support.server.builders import EPOCH, Journal, apply, apply_request, entry
+from tests.support.server.fake_peer import CLUSTER, LONG_S, SETTINGS, Connection, attached, until
+from tests.unit.server.running import Pair, found, run_with_actor
 
 pytestmark = pytest.mark.usefixtures("context")
 

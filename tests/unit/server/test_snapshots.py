@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from raft_actors.application.applier import ApplicationStopped, Applier
-from raft_actors.application.settings import SessionLimits
 from raft_actors.core.types import DirectoryId, LogIndex
 from raft_actors.protocol.application_messages import Applied, HashPoint, Provenance
 from raft_actors.protocol.batches import Batch, checksum_commands
 from raft_actors.protocol.codec import FieldReader, Malformed, join_fragments, pack_fields
-from tests.support.application.builders import (
+from raft_actors.server.applier import ApplicationStopped, Applier
+from raft_actors.server.settings import SessionLimits
+from tests.support.server.builders import (
     EPOCH,
     OTHER_EPOCH,
     Committed,
@@ -132,7 +132,7 @@ class TestRoundTrip:
     @pytest.mark.long
     def test_equal_states_give_equal_bytes_whatever_the_hash_seed(self):
         program = (
-            "from tests.unit.application.test_snapshots import *\n"
+            "from tests.unit.server.test_snapshots import *\n"
             "one = applier(); one.attach(EPOCH); apply(one, 1, *entries(3, 60))\n"
             "import hashlib; print(hashlib.sha256(b''.join(one.snapshot(OWN))).hexdigest())"
         )

@@ -10,13 +10,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from raft_actors.application.applier import ApplicationStopped, Applier, MachineFailed
-from raft_actors.application.settings import HostLimits, SessionLimits
-from raft_actors.application.versions import Versions, versions_of
 from raft_actors.errors import ConfigError, SnapshotGone
 from raft_actors.protocol.application_messages import MACHINE_STOPPED, OTHER_VERSION, Provenance
 from raft_actors.protocol.client_messages import Attempt, TooLarge
-from tests.support.application.builders import (
+from raft_actors.server.applier import ApplicationStopped, Applier, MachineFailed
+from raft_actors.server.settings import HostLimits, SessionLimits
+from raft_actors.server.versions import Versions, versions_of
+from tests.support.core.builders import directory
+from tests.support.server.builders import (
     EPOCH,
     Committed,
     Journal,
@@ -33,7 +34,6 @@ from tests.support.application.builders import (
     propose,
     submit,
 )
-from tests.support.core.builders import directory
 
 
 def applier_of(version: int, *replays: int, limits: HostLimits | None = None, state: bytes = b"") -> Applier:

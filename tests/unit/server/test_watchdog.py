@@ -10,17 +10,17 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from raft_actors.application import snapshot_transfer, watchdog
-from raft_actors.application.applier import Applier
-from raft_actors.application.machine import create_machine
-from raft_actors.application.settings import SessionLimits
 from raft_actors.common.failures import Failures
 from raft_actors.core.types import MemberId
 from raft_actors.peer.listener import ServerListener
 from raft_actors.protocol.application_messages import NotReady, Provenance, listener_address
-from tests.support.application.builders import Journal, apply, attached_applier, batch, entry
+from raft_actors.server import snapshot_transfer, watchdog
+from raft_actors.server.applier import Applier
+from raft_actors.server.machine import create_machine
+from raft_actors.server.settings import SessionLimits
 from tests.support.core.builders import directory
 from tests.support.peer.running import wait_for
+from tests.support.server.builders import Journal, apply, attached_applier, batch, entry
 
 PROVENANCE = Provenance(computed_by=directory(0), agreed=None)
 

@@ -23,7 +23,7 @@ from raft_actors.errors import PeerFailed
 from raft_actors.faults import Faults
 from raft_actors.kv.cli.bench_results import PLOTTED
 from tests.support.analysis.runs import points_of
-from tests.support.application.builders import Journal
+from tests.support.server.builders import Journal
 
 pytestmark = pytest.mark.cpu_only
 

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.config import RaftConfig
 from raft_actors.core.types import MemberId, Role
 from raft_actors.errors import ConfigError
@@ -18,6 +17,7 @@ from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
 from raft_actors.protocol.rejections import MachineStopped
 from raft_actors.recording.calls import CallEnded
+from raft_actors.server.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.simulation.durations import Durations
 from raft_actors.simulation.member.member import SimulatedMember
 from raft_actors.simulation.observer import ProcessKind

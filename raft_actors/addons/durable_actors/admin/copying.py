@@ -30,16 +30,13 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from raft_actors.common.checks import checked
-from raft_actors.errors import NotFound, OperationError
-from raft_actors.kv import MISSING, Client
-from raft_actors.kv.durable_actors.admin.inspection import checked_key, is_collection, read_state
-from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
-from raft_actors.kv.durable_actors.commit.reading import read_manifest
-from raft_actors.kv.durable_actors.commit.staging import in_batches
-from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.head import RELEASED, ActorHead, head_from_outside, is_marked
-from raft_actors.kv.durable_actors.layout import (
+from raft_actors.addons.durable_actors.admin.inspection import checked_key, is_collection, read_state
+from raft_actors.addons.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
+from raft_actors.addons.durable_actors.commit.reading import read_manifest
+from raft_actors.addons.durable_actors.commit.staging import in_batches
+from raft_actors.addons.durable_actors.errors import DurableActorError
+from raft_actors.addons.durable_actors.head import RELEASED, ActorHead, head_from_outside, is_marked
+from raft_actors.addons.durable_actors.layout import (
     KEYS_AT_ONCE,
     LARGE_CALLS,
     ONCE_HASHES,
@@ -50,14 +47,17 @@ from raft_actors.kv.durable_actors.layout import (
     Changes,
     random_name,
 )
-from raft_actors.kv.durable_actors.process import ray_process
-from raft_actors.kv.durable_actors.store import (
+from raft_actors.addons.durable_actors.process import ray_process
+from raft_actors.addons.durable_actors.store import (
     Expiring,
     add_changes,
     read_at_one_moment,
     read_expiries_ms,
     time_of_day_s,
 )
+from raft_actors.common.checks import checked
+from raft_actors.errors import NotFound, OperationError
+from raft_actors.kv import MISSING, Client
 from raft_actors.kv.errors import Conflict, HistoryGone, InvalidArgument, SizeLimitExceeded, StoreFull
 from raft_actors.network.names import shell_command
 

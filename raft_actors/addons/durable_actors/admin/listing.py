@@ -30,21 +30,17 @@ from datetime import UTC, datetime
 from itertools import batched, islice
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
-from raft_actors.common.checks import checked
-from raft_actors.common.clock import TimeLimit
-from raft_actors.errors import HeadUnreachable, UnsupportedEnvironment
-from raft_actors.kv import USE_DEFAULT, Client
-from raft_actors.kv.durable_actors.admin.inspection import checked_key
-from raft_actors.kv.durable_actors.collection_keys import (
+from raft_actors.addons.durable_actors.admin.inspection import checked_key
+from raft_actors.addons.durable_actors.collection_keys import (
     PLANS,
     CollectionPlan,
     HostStatus,
     state_prefix,
     status_prefix,
 )
-from raft_actors.kv.durable_actors.commit.bundles import ATTRIBUTES_BUNDLE, open_bundles
-from raft_actors.kv.durable_actors.head import ActorHead
-from raft_actors.kv.durable_actors.layout import (
+from raft_actors.addons.durable_actors.commit.bundles import ATTRIBUTES_BUNDLE, open_bundles
+from raft_actors.addons.durable_actors.head import ActorHead
+from raft_actors.addons.durable_actors.layout import (
     ENTITIES,
     INDEX,
     KEYS_AT_ONCE,
@@ -55,11 +51,15 @@ from raft_actors.kv.durable_actors.layout import (
     data_prefix,
     messages_prefix,
 )
-from raft_actors.kv.durable_actors.messages.schedule import OVERDUE_MS
-from raft_actors.kv.durable_actors.messages.stored import StoredMessage, is_failed_message, target_of_message
-from raft_actors.kv.durable_actors.process.actor_internals import actor_rows
-from raft_actors.kv.durable_actors.state.changes.tracker import read_index
-from raft_actors.kv.durable_actors.store import find_stand_in, measure, time_of_day_ms
+from raft_actors.addons.durable_actors.messages.schedule import OVERDUE_MS
+from raft_actors.addons.durable_actors.messages.stored import StoredMessage, is_failed_message, target_of_message
+from raft_actors.addons.durable_actors.process.actor_internals import actor_rows
+from raft_actors.addons.durable_actors.state.changes.tracker import read_index
+from raft_actors.addons.durable_actors.store import find_stand_in, measure, time_of_day_ms
+from raft_actors.common.checks import checked
+from raft_actors.common.clock import TimeLimit
+from raft_actors.errors import HeadUnreachable, UnsupportedEnvironment
+from raft_actors.kv import USE_DEFAULT, Client
 from raft_actors.kv.types import UseDefault, Versioned
 from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.ray_internals import ActorTableRow

@@ -21,14 +21,14 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Final
 
+from raft_actors.addons.durable_actors.commit.lease import timing_of
+from raft_actors.addons.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
+from raft_actors.addons.durable_actors.commit.staging import in_batches
+from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes
+from raft_actors.addons.durable_actors.messages.stored import StoredMessage
+from raft_actors.addons.durable_actors.process.advice import LOG
+from raft_actors.addons.durable_actors.store import connect_again, unreserved
 from raft_actors.kv import MISSING, Client, version_of
-from raft_actors.kv.durable_actors.commit.lease import timing_of
-from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
-from raft_actors.kv.durable_actors.commit.staging import in_batches
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes
-from raft_actors.kv.durable_actors.messages.stored import StoredMessage
-from raft_actors.kv.durable_actors.process.advice import LOG
-from raft_actors.kv.durable_actors.store import connect_again, unreserved
 from raft_actors.kv.errors import Conflict
 
 DELETION_ATTEMPTS: Final = 10

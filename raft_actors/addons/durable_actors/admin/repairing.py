@@ -20,12 +20,9 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
-from raft_actors.common.checks import checked
-from raft_actors.errors import NotFound, OperationError
-from raft_actors.kv import MISSING, USE_DEFAULT, Client
-from raft_actors.kv.durable_actors.admin.inspection import is_collection
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MESSAGES, ActorKeys, Changes, messages_prefix
-from raft_actors.kv.durable_actors.messages.stored import (
+from raft_actors.addons.durable_actors.admin.inspection import is_collection
+from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE, MESSAGES, ActorKeys, Changes, messages_prefix
+from raft_actors.addons.durable_actors.messages.stored import (
     StoredMessage,
     id_of_message,
     is_failed_message,
@@ -33,15 +30,18 @@ from raft_actors.kv.durable_actors.messages.stored import (
     target_of_message,
     timer_of_message,
 )
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.store import (
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.addons.durable_actors.store import (
     EncodedCommit,
     allows_pickle,
     decode_listed,
     scan_with_versions,
     time_of_day_ms,
 )
-from raft_actors.kv.durable_actors.store_handles import OwnStore
+from raft_actors.addons.durable_actors.store_handles import OwnStore
+from raft_actors.common.checks import checked
+from raft_actors.errors import NotFound, OperationError
+from raft_actors.kv import MISSING, USE_DEFAULT, Client
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.types import Encoded, UseDefault
 from raft_actors.network.names import shell_command

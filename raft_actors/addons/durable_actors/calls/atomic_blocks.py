@@ -20,15 +20,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from raft_actors.kv.durable_actors.calls.nested import begin_hold
-from raft_actors.kv.durable_actors.calls.progress import commit_block
-from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.call_errors import undone
-from raft_actors.kv.durable_actors.scheduling.endings import REGULAR_EXCEPTIONS
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Suspending
+from raft_actors.addons.durable_actors.calls.nested import begin_hold
+from raft_actors.addons.durable_actors.calls.progress import commit_block
+from raft_actors.addons.durable_actors.commit.checkpoint import StateCheckpoint
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.monitoring.measuring import COMMIT
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.scheduling.call_errors import undone
+from raft_actors.addons.durable_actors.scheduling.endings import REGULAR_EXCEPTIONS
+from raft_actors.addons.durable_actors.scheduling.waiting import CallWaiter, Suspending
 
 
 class InnerBlock:

@@ -25,8 +25,8 @@ from collections.abc import Coroutine, Generator
 from contextvars import copy_context
 from typing import Any, Final, NamedTuple
 
+from raft_actors.addons.durable_actors.scheduling.endings import BodyEnding
 from raft_actors.common.process import start_daemon
-from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 
 
 class _Emitted(NamedTuple):

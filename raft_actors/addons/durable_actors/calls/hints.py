@@ -12,8 +12,8 @@ import inspect
 import weakref
 from typing import Final
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.process.advice import warn_once
 
 WINDOW_S: Final = 10.0
 """Seconds over which the waits are added up. A short burst of calls is not worth a line in the log."""

@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Final
 
-from raft_actors.kv.durable_actors.calls.decision import RecordLoss
-from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
-from raft_actors.kv.durable_actors.settings import Method
+from raft_actors.addons.durable_actors.calls.decision import RecordLoss
+from raft_actors.addons.durable_actors.commit.checkpoint import StateCheckpoint
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.process.interface import Process
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.scheduling.endings import BodyEnding
+from raft_actors.addons.durable_actors.scheduling.waiting import CallWaiter
+from raft_actors.addons.durable_actors.settings import Method
 
 
 class CallHooks:

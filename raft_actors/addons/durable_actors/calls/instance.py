@@ -31,26 +31,26 @@ from collections.abc import Iterator
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.calls.decision import RejectCall, ReplayRecord, decide, needs_record
-from raft_actors.kv.durable_actors.calls.hints import ConcurrencyHint, warn_of_loop_timers
-from raft_actors.kv.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
-from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE, ObjectLifecycle
-from raft_actors.kv.durable_actors.calls.progress import ObjectDiscarded
-from raft_actors.kv.durable_actors.calls.streams import StreamBody
-from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT, CallEvents
-from raft_actors.kv.durable_actors.records import RecordedEnding
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, StreamProgress
-from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments, identify
-from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding, is_a_crash, replay
-from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch
-from raft_actors.kv.durable_actors.settings import DurableSettings, Method
-from raft_actors.kv.durable_actors.start.dependencies import Dependencies
-from raft_actors.kv.durable_actors.start.starting import Construction
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS
-from raft_actors.kv.durable_actors.store import discard_coroutine
+from raft_actors.addons.durable_actors.calls.decision import RejectCall, ReplayRecord, decide, needs_record
+from raft_actors.addons.durable_actors.calls.hints import ConcurrencyHint, warn_of_loop_timers
+from raft_actors.addons.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
+from raft_actors.addons.durable_actors.calls.lifecycle import NO_STORE, ObjectLifecycle
+from raft_actors.addons.durable_actors.calls.progress import ObjectDiscarded
+from raft_actors.addons.durable_actors.calls.streams import StreamBody
+from raft_actors.addons.durable_actors.commit.checkpoint import StateCheckpoint
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.monitoring.measuring import COMMIT, CallEvents
+from raft_actors.addons.durable_actors.records import RecordedEnding
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall, StreamProgress
+from raft_actors.addons.durable_actors.scheduling.arguments import Arguments, copy_arguments, identify
+from raft_actors.addons.durable_actors.scheduling.endings import BodyEnding, is_a_crash, replay
+from raft_actors.addons.durable_actors.scheduling.scheduler import Scope
+from raft_actors.addons.durable_actors.scheduling.waiting import CallWaiter, Latch
+from raft_actors.addons.durable_actors.settings import DurableSettings, Method
+from raft_actors.addons.durable_actors.start.dependencies import Dependencies
+from raft_actors.addons.durable_actors.start.starting import Construction
+from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS
+from raft_actors.addons.durable_actors.store import discard_coroutine
 from raft_actors.kv.errors import InvalidArgument
 
 _CANCELLATIONS_AND_EXITS: Final = (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit)

@@ -30,25 +30,25 @@ import weakref
 from functools import partial
 from typing import Final, NamedTuple
 
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.calls import watchdog
+from raft_actors.addons.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.commit.owner import OUTAGES
+from raft_actors.addons.durable_actors.errors import ActorReplaced, DurableActorError, StateRejected
+from raft_actors.addons.durable_actors.layout import UNNAMED_OBJECTS
+from raft_actors.addons.durable_actors.monitoring.monitor import ActorMonitor
+from raft_actors.addons.durable_actors.process.advice import LOG, log_error
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.scheduling.call_errors import own_copy
+from raft_actors.addons.durable_actors.scheduling.mutex import BodyMutex
+from raft_actors.addons.durable_actors.scheduling.waiting import CallWaiter, Latch, Timers
+from raft_actors.addons.durable_actors.settings import DurableSettings
+from raft_actors.addons.durable_actors.start import cleanup
+from raft_actors.addons.durable_actors.start.dependencies import Dependencies
+from raft_actors.addons.durable_actors.start.starting import ClassFailed, Construction, ObjectBuilder
+from raft_actors.addons.durable_actors.store import scope_of
 from raft_actors.errors import RaftActorsError, Superseded, UnknownStore
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.calls import watchdog
-from raft_actors.kv.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.owner import OUTAGES
-from raft_actors.kv.durable_actors.errors import ActorReplaced, DurableActorError, StateRejected
-from raft_actors.kv.durable_actors.layout import UNNAMED_OBJECTS
-from raft_actors.kv.durable_actors.monitoring.monitor import ActorMonitor
-from raft_actors.kv.durable_actors.process.advice import LOG, log_error
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.call_errors import own_copy
-from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, Timers
-from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.start import cleanup
-from raft_actors.kv.durable_actors.start.dependencies import Dependencies
-from raft_actors.kv.durable_actors.start.starting import ClassFailed, Construction, ObjectBuilder
-from raft_actors.kv.durable_actors.store import scope_of
 
 REBUILD_S: Final = 1.0
 """Seconds between the timer's attempts to build an object, if no call does so."""

@@ -15,15 +15,15 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.commit.outgoing import Outgoing
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.scheduling.arguments import identify
+from raft_actors.addons.durable_actors.scheduling.endings import REGULAR_EXCEPTIONS, BodyEnding, replay
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
+from raft_actors.addons.durable_actors.settings import Method
+from raft_actors.addons.durable_actors.store import run
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.outgoing import Outgoing
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.arguments import identify
-from raft_actors.kv.durable_actors.scheduling.endings import REGULAR_EXCEPTIONS, BodyEnding, replay
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
-from raft_actors.kv.durable_actors.settings import Method
-from raft_actors.kv.durable_actors.store import run
 
 
 def run_sync(live: LiveObject, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -13,11 +13,11 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator
 
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT, WAIT
-from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.monitoring.measuring import COMMIT, WAIT
+from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, CallWaiter
 
 
 class ObjectDiscarded(BaseException):

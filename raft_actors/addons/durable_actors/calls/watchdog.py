@@ -29,11 +29,11 @@ from collections.abc import Hashable, Iterable
 from functools import partial
 from typing import Final
 
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.process.advice import RESTART_THE_WORK, RESUME_A_LOOP, warn_once
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.scheduling.waiting import CallWaiter
 from raft_actors.common.process import start_daemon
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.process.advice import RESTART_THE_WORK, RESUME_A_LOOP, warn_once
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
 
 LONG_S: Final = 10.0
 """Seconds after which a call or its background work is worth a warning."""

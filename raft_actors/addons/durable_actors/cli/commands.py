@@ -13,13 +13,13 @@ from typing import Any, Final
 import click
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
+from raft_actors.addons.durable_actors.layout import ENTITIES
 from raft_actors.analysis.exit_codes import No
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.cli.keys import YesNoDataCommand, pickle_option
 from raft_actors.kv.cli.options import Common, DataCommand, command_options, say
 from raft_actors.kv.cli.render import ago, cell, document_text, rows_text, to_json_types
-from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
-from raft_actors.kv.durable_actors.layout import ENTITIES
 from raft_actors.network.names import shell_command
 
 COLUMNS: Final = ("key", "class_name", "version", "status", "restarts", "size", "quota_use", "last_commit")
@@ -44,7 +44,7 @@ def actors(common: Common, prefix: str) -> None:
     A collection of entities is one row, which also counts its live and sleeping entities, and its overdue and failing
     messages. The PREFIX .entities/NAME/ lists its entities one by one, each as active or sleeping.
     """
-    from raft_actors.kv.durable_actors.cli.findings import other_release_problems
+    from raft_actors.addons.durable_actors.cli.findings import other_release_problems
 
     with common.store() as store:
         states = kv.list_durable(store, prefix)
@@ -66,8 +66,8 @@ def _rows(
 ) -> list[dict[str, Any]]:
     """`plan`: that of the states' collection, if they are entities. Only a host knows which of its entities are active,
     because the store hears nothing of a deactivation."""
-    from raft_actors.kv.durable_actors.admin.listing import HEAD_SILENCE_S
-    from raft_actors.kv.durable_actors.entities.caller.handles import route_to
+    from raft_actors.addons.durable_actors.admin.listing import HEAD_SILENCE_S
+    from raft_actors.addons.durable_actors.entities.caller.handles import route_to
     from raft_actors.network.actors import head_timeout
 
     rows = [_row(state, output) for state in states]
@@ -126,7 +126,7 @@ def actor(
 
     Exit code: 0 on success, 1 if there is no such actor, 2 after any other error.
     """
-    from raft_actors.kv.durable_actors.admin.inspection import is_collection
+    from raft_actors.addons.durable_actors.admin.inspection import is_collection
 
     if entity_id is not None:
         key = state_prefix(key.removeprefix(ENTITIES).removesuffix("/")) + entity_id
@@ -155,9 +155,9 @@ def actor(
 
 def _description(store: kv.Client, key: str, output: str) -> str:
     """Renders the actor's summary, attributes and warnings. Raises `NotFound` if there is no such actor."""
-    from raft_actors.kv.durable_actors.admin.inspection import is_collection, read_with_sizes
-    from raft_actors.kv.durable_actors.admin.listing import describe_actors, listed_actors
-    from raft_actors.kv.durable_actors.cli.findings import current_warnings
+    from raft_actors.addons.durable_actors.admin.inspection import is_collection, read_with_sizes
+    from raft_actors.addons.durable_actors.admin.listing import describe_actors, listed_actors
+    from raft_actors.addons.durable_actors.cli.findings import current_warnings
 
     # A listing is by prefix, so its first row may have a longer key.
     if is_collection(key):

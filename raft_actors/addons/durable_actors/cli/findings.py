@@ -18,22 +18,22 @@ from contextlib import suppress
 from typing import Final
 
 from raft_actors import __version__, kv
-from raft_actors.cluster.start_reports import WINDOW_S, StartReport, read_reports
-from raft_actors.common.clock import TimeLimit
-from raft_actors.errors import HeadUnreachable, RaftActorsError, UnsupportedEnvironment
-from raft_actors.kv.cli.render import ago, cell
-from raft_actors.kv.durable_actors.admin.listing import (
+from raft_actors.addons.durable_actors.admin.listing import (
     ListedActor,
     ListedCollection,
     listed_actors,
     listed_collections,
     running_other_releases,
 )
-from raft_actors.kv.durable_actors.admin.repairing import scan_messages
-from raft_actors.kv.durable_actors.collection_keys import PROTOCOL, CollectionPlan
-from raft_actors.kv.durable_actors.head import ActorHead
-from raft_actors.kv.durable_actors.layout import DELETE_IF_UNUSED, ENTITIES, ActorKeys, ActorNotes, LoggedWarning
-from raft_actors.kv.durable_actors.process.ray_process import is_running
+from raft_actors.addons.durable_actors.admin.repairing import scan_messages
+from raft_actors.addons.durable_actors.collection_keys import PROTOCOL, CollectionPlan
+from raft_actors.addons.durable_actors.head import ActorHead
+from raft_actors.addons.durable_actors.layout import DELETE_IF_UNUSED, ENTITIES, ActorKeys, ActorNotes, LoggedWarning
+from raft_actors.addons.durable_actors.process.ray_process import is_running
+from raft_actors.cluster.start_reports import WINDOW_S, StartReport, read_reports
+from raft_actors.common.clock import TimeLimit
+from raft_actors.errors import HeadUnreachable, RaftActorsError, UnsupportedEnvironment
+from raft_actors.kv.cli.render import ago, cell
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.names import shell_command
 

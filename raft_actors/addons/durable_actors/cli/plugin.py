@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from raft_actors.addons.durable_actors.cli.demo_step import run_tickets
+from raft_actors.addons.durable_actors.cli.findings import examine
+from raft_actors.addons.durable_actors.cli.state_conflicts import check_dump
 from raft_actors.kv.cli.plugins import Plugin
-from raft_actors.kv.durable_actors.cli.demo_step import run_tickets
-from raft_actors.kv.durable_actors.cli.findings import examine
-from raft_actors.kv.durable_actors.cli.state_conflicts import check_dump
 
 PLUGIN: Final = Plugin(
     examine=examine,

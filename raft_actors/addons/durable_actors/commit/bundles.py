@@ -41,9 +41,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgpack
 
-from raft_actors.kv import MISSING
-from raft_actors.kv.durable_actors.commit.staging import apply_changes
-from raft_actors.kv.durable_actors.layout import (
+from raft_actors.addons.durable_actors.commit.staging import apply_changes
+from raft_actors.addons.durable_actors.layout import (
     ATTRIBUTES,
     BUNDLED_FORMAT,
     BUNDLES,
@@ -56,8 +55,9 @@ from raft_actors.kv.durable_actors.layout import (
     Changes,
     damaged,
 )
-from raft_actors.kv.durable_actors.state.changes.pages import PAGE
-from raft_actors.kv.durable_actors.state.changes.pieces import CHUNK_BYTES
+from raft_actors.addons.durable_actors.state.changes.pages import PAGE
+from raft_actors.addons.durable_actors.state.changes.pieces import CHUNK_BYTES
+from raft_actors.kv import MISSING
 
 PATHS_MAX: Final = 32
 STORED_BYTES_MAX: Final = 16 * 1024

@@ -21,13 +21,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from raft_actors.kv.durable_actors.commit.outgoing import KeyChange, Outgoing
-from raft_actors.kv.durable_actors.layout import Changes
-from raft_actors.kv.durable_actors.monitoring.measuring import DirtyCheckCost
-from raft_actors.kv.durable_actors.process.advice import log_error
-from raft_actors.kv.durable_actors.records import RecordedEnding
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.waiting import Latch
+from raft_actors.addons.durable_actors.commit.outgoing import KeyChange, Outgoing
+from raft_actors.addons.durable_actors.layout import Changes
+from raft_actors.addons.durable_actors.monitoring.measuring import DirtyCheckCost
+from raft_actors.addons.durable_actors.process.advice import log_error
+from raft_actors.addons.durable_actors.records import RecordedEnding
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.scheduling.waiting import Latch
 
 
 @dataclass(slots=True, eq=False)

@@ -40,21 +40,21 @@ from dataclasses import dataclass, field
 from itertools import islice, takewhile
 from typing import Final
 
+from raft_actors.addons.durable_actors.commit.bundles import AttributesUpdate, Bundles
+from raft_actors.addons.durable_actors.commit.checkpoint import StateCheckpoint
+from raft_actors.addons.durable_actors.commit.gathering import Gathering
+from raft_actors.addons.durable_actors.commit.outgoing import KeyChange, Outgoing
+from raft_actors.addons.durable_actors.commit.outgoing_growth import outgoing_growth_bytes
+from raft_actors.addons.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged
+from raft_actors.addons.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
+from raft_actors.addons.durable_actors.commit.staging import StagingArea, write_atomically
+from raft_actors.addons.durable_actors.layout import ActorManifest, Changes
+from raft_actors.addons.durable_actors.monitoring.measuring import CommitMeasurement, stored_bytes
+from raft_actors.addons.durable_actors.records import RecordedEnding
+from raft_actors.addons.durable_actors.scheduling.endings import BodyEnding
+from raft_actors.addons.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, open_all
+from raft_actors.addons.durable_actors.store import EncodedCommit, time_of_day_s
 from raft_actors.errors import OperationError, UnknownStore
-from raft_actors.kv.durable_actors.commit.bundles import AttributesUpdate, Bundles
-from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
-from raft_actors.kv.durable_actors.commit.gathering import Gathering
-from raft_actors.kv.durable_actors.commit.outgoing import KeyChange, Outgoing
-from raft_actors.kv.durable_actors.commit.outgoing_growth import outgoing_growth_bytes
-from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged
-from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
-from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
-from raft_actors.kv.durable_actors.layout import ActorManifest, Changes
-from raft_actors.kv.durable_actors.monitoring.measuring import CommitMeasurement, stored_bytes
-from raft_actors.kv.durable_actors.records import RecordedEnding
-from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
-from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, open_all
-from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_s
 from raft_actors.kv.errors import StoreFull
 
 CALLS_AT_ONCE: Final = 1000

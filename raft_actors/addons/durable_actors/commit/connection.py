@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.layout import ActorKeys
-from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.layout import ActorKeys
+from raft_actors.addons.durable_actors.settings import DurableSettings
+from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.kv.types import Encoded, Versioned
 
 

@@ -31,10 +31,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from raft_actors.addons.durable_actors.layout import ENTITIES
+from raft_actors.addons.durable_actors.store import stand_in_of
 from raft_actors.common.clock import ACTOR_LEASE_S, ACTOR_LEASE_WAIT_S, COUNTS_SLEEP, lease_clock_s
 from raft_actors.kv import Client
-from raft_actors.kv.durable_actors.layout import ENTITIES
-from raft_actors.kv.durable_actors.store import stand_in_of
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,31 +39,31 @@ from collections.abc import Callable, Collection, Iterator
 from functools import cached_property
 from typing import Any, Final
 
+from raft_actors.addons.durable_actors.commit.checkpoint import StateCheckpoint
+from raft_actors.addons.durable_actors.commit.committer import Committer
+from raft_actors.addons.durable_actors.commit.outgoing import Outgoing
+from raft_actors.addons.durable_actors.commit.owner import CurrentInstance
+from raft_actors.addons.durable_actors.layout import ATTRIBUTES, Changes
+from raft_actors.addons.durable_actors.monitoring.measuring import DirtyCheckCost, warn_of_lost_measurement
+from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.records import RecordedEnding
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.scheduling.endings import BodyEnding
+from raft_actors.addons.durable_actors.scheduling.scheduler import Scheduler
+from raft_actors.addons.durable_actors.scheduling.threads import ActorThreads
+from raft_actors.addons.durable_actors.scheduling.waiting import CallWaiter, Timers, is_on_event_loop
+from raft_actors.addons.durable_actors.settings import DurableSettings
+from raft_actors.addons.durable_actors.state.changes.attributes import saved_attributes
+from raft_actors.addons.durable_actors.state.changes.class_attributes import ClassContainers, containers_of_entities
+from raft_actors.addons.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.addons.durable_actors.state.objects import discarding, resources
+from raft_actors.addons.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.addons.durable_actors.state.objects.primitives import PrimitiveReducer, is_held
+from raft_actors.addons.durable_actors.state.warnings.id_keys import IdKeyCheck
+from raft_actors.addons.durable_actors.store import attributes_of
+from raft_actors.addons.durable_actors.store_handles import OwnStore
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
-from raft_actors.kv.durable_actors.commit.committer import Committer
-from raft_actors.kv.durable_actors.commit.outgoing import Outgoing
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
-from raft_actors.kv.durable_actors.layout import ATTRIBUTES, Changes
-from raft_actors.kv.durable_actors.monitoring.measuring import DirtyCheckCost, warn_of_lost_measurement
-from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.records import RecordedEnding
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
-from raft_actors.kv.durable_actors.scheduling.scheduler import Scheduler
-from raft_actors.kv.durable_actors.scheduling.threads import ActorThreads
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Timers, is_on_event_loop
-from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.state.changes.attributes import saved_attributes
-from raft_actors.kv.durable_actors.state.changes.class_attributes import ClassContainers, containers_of_entities
-from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
-from raft_actors.kv.durable_actors.state.objects import discarding, resources
-from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer, is_held
-from raft_actors.kv.durable_actors.state.warnings.id_keys import IdKeyCheck
-from raft_actors.kv.durable_actors.store import attributes_of
-from raft_actors.kv.durable_actors.store_handles import OwnStore
 
 AUTOSAVE_S: Final = 1.0
 """Seconds after which the changes of background work are committed, if no call has ended before."""

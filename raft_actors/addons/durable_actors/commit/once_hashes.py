@@ -13,9 +13,9 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.commit.large_calls import HASH_BYTES, PAGE_CALLS, hash_of, hashes_in
-from raft_actors.kv.durable_actors.layout import ONCE_HASHES, damaged, random_name
-from raft_actors.kv.durable_actors.state.changes.chunks import split
+from raft_actors.addons.durable_actors.commit.large_calls import HASH_BYTES, PAGE_CALLS, hash_of, hashes_in
+from raft_actors.addons.durable_actors.layout import ONCE_HASHES, damaged, random_name
+from raft_actors.addons.durable_actors.state.changes.chunks import split
 
 ONCE_TTL_S: Final = 24 * 3600.0
 OPEN_S: Final = 3600.0

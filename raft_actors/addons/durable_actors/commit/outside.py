@@ -22,12 +22,10 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from raft_actors.errors import Timeout
-from raft_actors.kv import Client
-from raft_actors.kv.durable_actors.commit.lease import timing_of
-from raft_actors.kv.durable_actors.head import MARKED, head_from_outside, is_marked
-from raft_actors.kv.durable_actors.layout import ActorKeys
-from raft_actors.kv.durable_actors.store import (
+from raft_actors.addons.durable_actors.commit.lease import timing_of
+from raft_actors.addons.durable_actors.head import MARKED, head_from_outside, is_marked
+from raft_actors.addons.durable_actors.layout import ActorKeys
+from raft_actors.addons.durable_actors.store import (
     add_changes,
     add_conditions,
     allow_overdraft,
@@ -36,6 +34,8 @@ from raft_actors.kv.durable_actors.store import (
     timeout_of,
     unreserved,
 )
+from raft_actors.errors import Timeout
+from raft_actors.kv import Client
 from raft_actors.kv.errors import Conflict, VersionMismatch
 from raft_actors.kv.types import Versioned
 

@@ -46,19 +46,17 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NoReturn
 
-from raft_actors.common.retry import Backoff
-from raft_actors.errors import ClientClosed, OperationError, ServiceUnavailable, Superseded, UnknownStore
-from raft_actors.kv.durable_actors.commit.connection import StoreConnection
-from raft_actors.kv.durable_actors.commit.lease import timing_of
-from raft_actors.kv.durable_actors.commit.outgoing import KeyChange, Outgoing, OutgoingItem
-from raft_actors.kv.durable_actors.commit.outside import HeadReader
-from raft_actors.kv.durable_actors.errors import ActorReplaced, KeyChanged
-from raft_actors.kv.durable_actors.head import SERIALS, ActorHead, new_instance_id
-from raft_actors.kv.durable_actors.layout import ActorKeys
-from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter
-from raft_actors.kv.durable_actors.process.advice import LOG
-from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.store import (
+from raft_actors.addons.durable_actors.commit.connection import StoreConnection
+from raft_actors.addons.durable_actors.commit.lease import timing_of
+from raft_actors.addons.durable_actors.commit.outgoing import KeyChange, Outgoing, OutgoingItem
+from raft_actors.addons.durable_actors.commit.outside import HeadReader
+from raft_actors.addons.durable_actors.errors import ActorReplaced, KeyChanged
+from raft_actors.addons.durable_actors.head import SERIALS, ActorHead, new_instance_id
+from raft_actors.addons.durable_actors.layout import ActorKeys
+from raft_actors.addons.durable_actors.monitoring.measuring import ActorMeter
+from raft_actors.addons.durable_actors.process.advice import LOG
+from raft_actors.addons.durable_actors.settings import DurableSettings
+from raft_actors.addons.durable_actors.store import (
     LAST_OP_ID,
     AnswerMalformed,
     EncodedCommit,
@@ -68,6 +66,8 @@ from raft_actors.kv.durable_actors.store import (
     connect_again,
     scope_of,
 )
+from raft_actors.common.retry import Backoff
+from raft_actors.errors import ClientClosed, OperationError, ServiceUnavailable, Superseded, UnknownStore
 from raft_actors.kv.errors import VersionMismatch
 from raft_actors.kv.types import Encoded, Versioned
 

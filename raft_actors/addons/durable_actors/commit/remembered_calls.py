@@ -44,15 +44,15 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, islice, pairwise
 from typing import Any, Final
 
+from raft_actors.addons.durable_actors.commit.large_calls import LargeCalls, hash_of, hashes_in
+from raft_actors.addons.durable_actors.commit.once_hashes import ONCE_TTL_S, OnceHashes
+from raft_actors.addons.durable_actors.layout import FALLBACK, LARGE_CALLS, ONCE_HASHES, RESULTS, Changes
+from raft_actors.addons.durable_actors.process.actor_internals import inline_limits
+from raft_actors.addons.durable_actors.records import CallsRecord, RecordedEnding
+from raft_actors.addons.durable_actors.settings import DurableSettings
+from raft_actors.addons.durable_actors.state.changes.chunks import split
+from raft_actors.addons.durable_actors.store import Expiring
 from raft_actors.kv import MISSING
-from raft_actors.kv.durable_actors.commit.large_calls import LargeCalls, hash_of, hashes_in
-from raft_actors.kv.durable_actors.commit.once_hashes import ONCE_TTL_S, OnceHashes
-from raft_actors.kv.durable_actors.layout import FALLBACK, LARGE_CALLS, ONCE_HASHES, RESULTS, Changes
-from raft_actors.kv.durable_actors.process.actor_internals import inline_limits
-from raft_actors.kv.durable_actors.records import CallsRecord, RecordedEnding
-from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.state.changes.chunks import split
-from raft_actors.kv.durable_actors.store import Expiring
 
 SMALL_RESULT_BYTES: Final = 256
 """A result up to this size is part of its record. A larger one has keys of its own."""

@@ -4,7 +4,7 @@ The entities of one class and name are a *collection*. A *host* is a Ray actor t
 first call of `sessions["ann"]` activates that entity in its host, and the host deactivates the entity when it is idle.
 The design and its safety argument are in docs/internals/design/entities.md.
 
-A key in the store, the *plan*, names the present hosts (kv/durable_actors/collection_keys.py).
+A key in the store, the *plan*, names the present hosts (raft_actors/addons/durable_actors/collection_keys.py).
 
 Each folder says which process runs it:
 

@@ -34,18 +34,18 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import chain, islice
 from typing import Any, Final
 
+from raft_actors.addons.durable_actors.admin.removal import DELETION_ATTEMPTS, StateRemoval, always_interrupted
+from raft_actors.addons.durable_actors.commit.outgoing import KeyChange, Outgoing
+from raft_actors.addons.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
+from raft_actors.addons.durable_actors.commit.owner import CurrentInstance, HeadChanged
+from raft_actors.addons.durable_actors.commit.staging import StagingArea, write_if_it_fits
+from raft_actors.addons.durable_actors.entities.task_ids import RECORD_TTL_S, task_hash
+from raft_actors.addons.durable_actors.head import ActorHead
+from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes, random_name
+from raft_actors.addons.durable_actors.records import CallsRecord, RecordedEnding
+from raft_actors.addons.durable_actors.store import EncodedCommit, Expiring, connect_again, time_of_day_ms
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv import MISSING, Client
-from raft_actors.kv.durable_actors.admin.removal import DELETION_ATTEMPTS, StateRemoval, always_interrupted
-from raft_actors.kv.durable_actors.commit.outgoing import KeyChange, Outgoing
-from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, HeadChanged
-from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_if_it_fits
-from raft_actors.kv.durable_actors.entities.task_ids import RECORD_TTL_S, task_hash
-from raft_actors.kv.durable_actors.head import ActorHead
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes, random_name
-from raft_actors.kv.durable_actors.records import CallsRecord, RecordedEnding
-from raft_actors.kv.durable_actors.store import EncodedCommit, Expiring, connect_again, time_of_day_ms
 from raft_actors.kv.errors import Conflict, ValueUnreadable
 from raft_actors.kv.types import Versioned
 

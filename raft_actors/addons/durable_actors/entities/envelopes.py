@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeAlias
 
-from raft_actors.kv.durable_actors.entities.order import EarlierCalls
-from raft_actors.kv.durable_actors.entities.rows import PackedRow
-from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
+from raft_actors.addons.durable_actors.entities.order import EarlierCalls
+from raft_actors.addons.durable_actors.entities.rows import PackedRow
+from raft_actors.addons.durable_actors.scheduling.arguments import Arguments
 
 HostHandle: TypeAlias = Any
 """A host's Ray actor handle, or with a store in memory its `MemoryActor`."""

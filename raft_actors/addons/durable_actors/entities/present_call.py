@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from raft_actors.kv.durable_actors.messages.schedule import DueMessage
+from raft_actors.addons.durable_actors.messages.schedule import DueMessage
 
 
 class SeparateResult(NamedTuple):

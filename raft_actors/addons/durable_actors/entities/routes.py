@@ -35,10 +35,7 @@ from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 
 from raft_actors import kv
-from raft_actors.client.timeouts import finite_s
-from raft_actors.errors import HeadUnreachable, IncompatibleVersion, RaftActorsError
-from raft_actors.kv import MISSING, Client
-from raft_actors.kv.durable_actors.collection_keys import (
+from raft_actors.addons.durable_actors.collection_keys import (
     PLANS,
     PROTOCOL,
     CollectionPlan,
@@ -46,16 +43,19 @@ from raft_actors.kv.durable_actors.collection_keys import (
     hosts_in,
     status_prefix,
 )
-from raft_actors.kv.durable_actors.commit.live import live_object_of
-from raft_actors.kv.durable_actors.commit.owner import OUTAGES
-from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope, HostHandle
-from raft_actors.kv.durable_actors.entities.order import CallReference, EarlierCalls, OpenCalls
-from raft_actors.kv.durable_actors.entities.present_call import present_callers
-from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.layout import ENTITIES, random_name
-from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
-from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
-from raft_actors.kv.durable_actors.store import DEFAULT_TIMEOUT_S, EncodedCommit, time_of_day_ms, timeout_of
+from raft_actors.addons.durable_actors.commit.live import live_object_of
+from raft_actors.addons.durable_actors.commit.owner import OUTAGES
+from raft_actors.addons.durable_actors.entities.envelopes import CallEnvelope, HostHandle
+from raft_actors.addons.durable_actors.entities.order import CallReference, EarlierCalls, OpenCalls
+from raft_actors.addons.durable_actors.entities.present_call import present_callers
+from raft_actors.addons.durable_actors.errors import DurableActorError
+from raft_actors.addons.durable_actors.layout import ENTITIES, random_name
+from raft_actors.addons.durable_actors.scheduling.arguments import Arguments
+from raft_actors.addons.durable_actors.scheduling.scheduler import running_object
+from raft_actors.addons.durable_actors.store import DEFAULT_TIMEOUT_S, EncodedCommit, time_of_day_ms, timeout_of
+from raft_actors.client.timeouts import finite_s
+from raft_actors.errors import HeadUnreachable, IncompatibleVersion, RaftActorsError
+from raft_actors.kv import MISSING, Client
 from raft_actors.kv.errors import InvalidArgument
 
 REFRESH_S: Final = 2.0

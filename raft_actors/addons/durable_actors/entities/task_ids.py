@@ -12,7 +12,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-from raft_actors.kv.durable_actors.commit.large_calls import hash_of
+from raft_actors.addons.durable_actors.commit.large_calls import hash_of
 
 RECORD_TTL_S: Final = 600.0
 """Seconds for which the store keeps an id. entities/host/expiring_calls.py rejects a retry that comes too late."""

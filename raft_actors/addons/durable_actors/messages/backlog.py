@@ -20,13 +20,19 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE
+from raft_actors.addons.durable_actors.messages.stored import StoredMessage, is_failed_message
+from raft_actors.addons.durable_actors.store import (
+    decode_listed,
+    follow_writes,
+    read_page,
+    time_of_day_ms,
+    writes_so_far,
+)
 from raft_actors.common.clock import TimeLimit
 from raft_actors.common.retry import Backoff
 from raft_actors.errors import ServiceUnavailable, Timeout
 from raft_actors.kv import Client
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE
-from raft_actors.kv.durable_actors.messages.stored import StoredMessage, is_failed_message
-from raft_actors.kv.durable_actors.store import decode_listed, follow_writes, read_page, time_of_day_ms, writes_so_far
 from raft_actors.kv.types import Encoded
 
 FIRST_PAUSE_S: Final = 0.01

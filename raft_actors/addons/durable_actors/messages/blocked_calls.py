@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raft_actors.kv.durable_actors.calls import watchdog
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.process.advice import renew_event, warn_of_event
+from raft_actors.addons.durable_actors.calls import watchdog
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.process.advice import renew_event, warn_of_event
 
 
 class BlockedCalls:

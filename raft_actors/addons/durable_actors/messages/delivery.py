@@ -50,26 +50,26 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, Literal, TypeAlias
 
+from raft_actors.addons.durable_actors.calls import nested
+from raft_actors.addons.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
+from raft_actors.addons.durable_actors.calls.instance import DurableInstance
+from raft_actors.addons.durable_actors.calls.lifecycle import NO_STORE
+from raft_actors.addons.durable_actors.commit.live import LiveObject, live_object_of
+from raft_actors.addons.durable_actors.commit.outgoing import KeyChange
+from raft_actors.addons.durable_actors.errors import KeyChanged
+from raft_actors.addons.durable_actors.messages.blocked_calls import BlockedCalls
+from raft_actors.addons.durable_actors.messages.error_text import error_text
+from raft_actors.addons.durable_actors.messages.lock_waits import LockWaits
+from raft_actors.addons.durable_actors.messages.schedule import OVERDUE_MS, DeliveryOutcome, DueMessage
+from raft_actors.addons.durable_actors.messages.stored import StoredMessage, failed_message_key, timer_of_message
+from raft_actors.addons.durable_actors.process.advice import log_error, warn_once
+from raft_actors.addons.durable_actors.process.ray_objects import ACTOR_EXITS
+from raft_actors.addons.durable_actors.scheduling.endings import is_a_crash
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch, Suspending, submit_once
+from raft_actors.addons.durable_actors.settings import Method
+from raft_actors.addons.durable_actors.store import EncodedCommit, discard_coroutine, run, time_of_day_ms
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv import MISSING
-from raft_actors.kv.durable_actors.calls import nested
-from raft_actors.kv.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
-from raft_actors.kv.durable_actors.calls.instance import DurableInstance
-from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE
-from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
-from raft_actors.kv.durable_actors.commit.outgoing import KeyChange
-from raft_actors.kv.durable_actors.errors import KeyChanged
-from raft_actors.kv.durable_actors.messages.blocked_calls import BlockedCalls
-from raft_actors.kv.durable_actors.messages.error_text import error_text
-from raft_actors.kv.durable_actors.messages.lock_waits import LockWaits
-from raft_actors.kv.durable_actors.messages.schedule import OVERDUE_MS, DeliveryOutcome, DueMessage
-from raft_actors.kv.durable_actors.messages.stored import StoredMessage, failed_message_key, timer_of_message
-from raft_actors.kv.durable_actors.process.advice import log_error, warn_once
-from raft_actors.kv.durable_actors.process.ray_objects import ACTOR_EXITS
-from raft_actors.kv.durable_actors.scheduling.endings import is_a_crash
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch, Suspending, submit_once
-from raft_actors.kv.durable_actors.settings import Method
-from raft_actors.kv.durable_actors.store import EncodedCommit, discard_coroutine, run, time_of_day_ms
 from raft_actors.kv.errors import InvalidArgument, StoreFull
 from raft_actors.network.names import shell_command
 

@@ -25,14 +25,12 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import Final
 
-from raft_actors.common.process import start_daemon
-from raft_actors.kv import MISSING, Client, version_of
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys
-from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage, MessageCounts, Schedule
-from raft_actors.kv.durable_actors.messages.stored import StoredMessage, is_failed_message, target_of_message
-from raft_actors.kv.durable_actors.process.advice import LOG, log_error, warn_of_event
-from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
-from raft_actors.kv.durable_actors.store import (
+from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE, ActorKeys
+from raft_actors.addons.durable_actors.messages.schedule import DeliveryOutcome, DueMessage, MessageCounts, Schedule
+from raft_actors.addons.durable_actors.messages.stored import StoredMessage, is_failed_message, target_of_message
+from raft_actors.addons.durable_actors.process.advice import LOG, log_error, warn_of_event
+from raft_actors.addons.durable_actors.scheduling.waiting import submit_once
+from raft_actors.addons.durable_actors.store import (
     Batch,
     PagedWatch,
     before_exit,
@@ -43,6 +41,8 @@ from raft_actors.kv.durable_actors.store import (
     time_of_day_ms,
     watch_in_pages,
 )
+from raft_actors.common.process import start_daemon
+from raft_actors.kv import MISSING, Client, version_of
 from raft_actors.kv.errors import HistoryGone
 from raft_actors.network.actors import connection
 from raft_actors.network.disconnecting import IN_USE, before_disconnect

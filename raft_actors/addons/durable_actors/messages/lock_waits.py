@@ -28,11 +28,11 @@ from collections.abc import Iterable, Iterator
 from contextvars import Context
 from typing import Final, TypeAlias
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.state.objects.parts import reachable
-from raft_actors.kv.durable_actors.state.warnings.differences import decides_its_pickle
-from raft_actors.kv.durable_actors.store import attributes_of
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.state.objects.parts import reachable
+from raft_actors.addons.durable_actors.state.warnings.differences import decides_its_pickle
+from raft_actors.addons.durable_actors.store import attributes_of
 
 Task: TypeAlias = asyncio.Task[object]
 

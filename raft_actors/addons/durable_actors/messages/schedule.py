@@ -39,7 +39,7 @@ from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple, TypeAlias
 
-from raft_actors.kv.durable_actors.messages.stored import StoredMessage, target_of_message
+from raft_actors.addons.durable_actors.messages.stored import StoredMessage, target_of_message
 
 OPEN_MAX: Final = 256
 """The most deliveries at a time."""

@@ -19,7 +19,7 @@ import os
 import time
 from typing import Any, NamedTuple
 
-from raft_actors.kv.durable_actors.layout import MESSAGES, ActorKeys, damaged, unquoted
+from raft_actors.addons.durable_actors.layout import MESSAGES, ActorKeys, damaged, unquoted
 from raft_actors.kv.errors import ValueUnreadable
 
 

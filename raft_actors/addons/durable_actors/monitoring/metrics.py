@@ -19,8 +19,7 @@ from typing import Final, cast
 
 from ray.util.metrics import Counter, Gauge
 
-from raft_actors.common.process import BOUNDS_S, RequestTimes
-from raft_actors.kv.durable_actors.monitoring.measuring import (
+from raft_actors.addons.durable_actors.monitoring.measuring import (
     COMMIT,
     PICKLE,
     RUN,
@@ -28,6 +27,7 @@ from raft_actors.kv.durable_actors.monitoring.measuring import (
     CallMeasurement,
     CommitMeasurement,
 )
+from raft_actors.common.process import BOUNDS_S, RequestTimes
 
 UNSAVED_AGE: Final = "raft_durable_unsaved_age_seconds"
 ACTOR_METRICS: Final = {

@@ -15,16 +15,16 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.monitoring.measuring import ActorMeter
+from raft_actors.addons.durable_actors.monitoring.metrics import ActorMetrics, are_served
+from raft_actors.addons.durable_actors.monitoring.notes import TEXT_CHARACTERS_MAX, NotesWriter
+from raft_actors.addons.durable_actors.process import advice
+from raft_actors.addons.durable_actors.process.interface import Process
+from raft_actors.addons.durable_actors.settings import DurableSettings
+from raft_actors.addons.durable_actors.store import is_replaced
 from raft_actors.cluster.start_reports import StartReport, write_report
 from raft_actors.common.process import start_daemon
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter
-from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics, are_served
-from raft_actors.kv.durable_actors.monitoring.notes import TEXT_CHARACTERS_MAX, NotesWriter
-from raft_actors.kv.durable_actors.process import advice
-from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.store import is_replaced
 from raft_actors.network.actors import head_timeout
 
 PERIOD_S: Final = 5.0

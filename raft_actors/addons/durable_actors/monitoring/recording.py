@@ -16,9 +16,9 @@ import os
 import secrets
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.monitoring.measuring import CallMeasurement, CommitMeasurement, DirtyCheckCost
-from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.store import RemoteRecorder
+from raft_actors.addons.durable_actors.monitoring.measuring import CallMeasurement, CommitMeasurement, DirtyCheckCost
+from raft_actors.addons.durable_actors.process.interface import Process
+from raft_actors.addons.durable_actors.store import RemoteRecorder
 from raft_actors.recording.recorder import Recorder
 from raft_actors.recording.schema import ATTRIBUTES_MAX, RawValue
 

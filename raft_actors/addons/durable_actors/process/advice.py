@@ -17,8 +17,8 @@ import zlib
 from collections.abc import Iterator
 from typing import Final
 
+from raft_actors.addons.durable_actors.layout import LoggedWarning
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors.layout import LoggedWarning
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 

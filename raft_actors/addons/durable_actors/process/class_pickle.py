@@ -12,9 +12,9 @@ from annotationlib import ForwardRef
 from types import FunctionType
 from typing import Any, Final
 
+from raft_actors.addons.durable_actors.store import cloudpickle_in_use
 from raft_actors.common.signatures import annotation_advice
 from raft_actors.errors import ConfigError
-from raft_actors.kv.durable_actors.store import cloudpickle_in_use
 
 _CACHED_FUNCTION: Final = type(functools.cache(len))
 _CURE: Final = (

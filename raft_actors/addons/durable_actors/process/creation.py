@@ -13,14 +13,14 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.process import (
+from raft_actors.addons.durable_actors.process import (
     actor_internals,
     class_pickle,
     kept_arguments,
     package_files,
     ray_process,
 )
-from raft_actors.kv.durable_actors.process.advice import LOG
+from raft_actors.addons.durable_actors.process.advice import LOG
 from raft_actors.network import ray_internals
 
 DEFAULT_RETRIES: Final = 2_000_000_057

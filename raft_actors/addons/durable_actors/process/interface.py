@@ -19,8 +19,8 @@ from __future__ import annotations
 import os
 from typing import Protocol
 
-from raft_actors.kv.durable_actors.layout import UNNAMED_OBJECTS
-from raft_actors.kv.durable_actors.process.ray_process import current_job, is_running
+from raft_actors.addons.durable_actors.layout import UNNAMED_OBJECTS
+from raft_actors.addons.durable_actors.process.ray_process import current_job, is_running
 
 
 class Process(Protocol):

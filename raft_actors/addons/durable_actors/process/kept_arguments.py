@@ -20,9 +20,9 @@ from typing import Any, Final, NamedTuple
 
 import ray
 
+from raft_actors.addons.durable_actors.process import actor_internals
 from raft_actors.common.process import start_daemon
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors.process import actor_internals
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, guard_ray_shutdown, head_timeout
 from raft_actors.network.disconnecting import IN_USE, before_disconnect

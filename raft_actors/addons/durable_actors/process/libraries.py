@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from raft_actors.addons.durable_actors.process import actor_internals
 from raft_actors.errors import ConfigError
-from raft_actors.kv.durable_actors.process import actor_internals
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import runtime_context
 

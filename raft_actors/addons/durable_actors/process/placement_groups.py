@@ -22,8 +22,8 @@ from typing import Any, Final
 
 import ray
 
-from raft_actors.kv.durable_actors.process import actor_internals
-from raft_actors.kv.durable_actors.process.interface import Process
+from raft_actors.addons.durable_actors.process import actor_internals
+from raft_actors.addons.durable_actors.process.interface import Process
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.head import ask_head
 

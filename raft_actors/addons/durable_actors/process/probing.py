@@ -14,7 +14,7 @@ from typing import Protocol
 
 
 class CrashProbe(Protocol):
-    """What durable actors tell a crash test. kv/durable_actors/survival/probe.py implements it."""
+    """What durable actors tell a crash test. raft_actors/addons/durable_actors/survival/probe.py implements it."""
 
     is_plain: bool
     """Whether durable classes create ordinary objects in this process, as without the decorator."""

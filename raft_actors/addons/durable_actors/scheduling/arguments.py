@@ -14,12 +14,12 @@ import uuid
 from numbers import Integral
 from typing import Any, Final, TypeAlias
 
+from raft_actors.addons.durable_actors.process.actor_internals import added_parameters
+from raft_actors.addons.durable_actors.scheduling.copies import pickled_copy
+from raft_actors.addons.durable_actors.settings import Method
+from raft_actors.addons.durable_actors.state.changes.fingerprints import DIGITS, fingerprint
+from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS, is_constant, is_read_only
 from raft_actors.common.signatures import signature_of
-from raft_actors.kv.durable_actors.process.actor_internals import added_parameters
-from raft_actors.kv.durable_actors.scheduling.copies import pickled_copy
-from raft_actors.kv.durable_actors.settings import Method
-from raft_actors.kv.durable_actors.state.changes.fingerprints import DIGITS, fingerprint
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, is_constant, is_read_only
 from raft_actors.kv.errors import InvalidArgument
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]

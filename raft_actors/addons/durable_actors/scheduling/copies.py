@@ -13,9 +13,9 @@ from contextvars import ContextVar
 from types import FunctionType
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.objects.trials import has_finalizer
-from raft_actors.kv.durable_actors.store import is_importable, new_pickler, reducers_of, unpickle
+from raft_actors.addons.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.addons.durable_actors.state.objects.trials import has_finalizer
+from raft_actors.addons.durable_actors.store import is_importable, new_pickler, reducers_of, unpickle
 
 _SHARED: Final[ContextVar[tuple[list[Any], set[type]]]] = ContextVar("durable copy")
 """During a `pickled_copy`: the objects that the copy shares with the original, and the classes whose objects were found

@@ -12,9 +12,9 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
-from raft_actors.kv.durable_actors.process.advice import RESUME_A_LOOP, warn_once
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch
+from raft_actors.addons.durable_actors.process.advice import RESUME_A_LOOP, warn_once
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch
 from raft_actors.kv.errors import UseAio
 
 SLOW_S: Final = 10.0

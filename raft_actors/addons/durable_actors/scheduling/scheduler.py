@@ -34,11 +34,11 @@ from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.call_states import CallStage
-from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Suspending
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.scheduling.call_states import CallStage
+from raft_actors.addons.durable_actors.scheduling.mutex import BodyMutex
+from raft_actors.addons.durable_actors.scheduling.waiting import CallWaiter, Suspending
 
 
 class StepObserver(Protocol):

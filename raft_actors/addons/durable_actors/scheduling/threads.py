@@ -20,9 +20,9 @@ from __future__ import annotations
 import threading
 from typing import Final
 
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.pool import outside_pools
-from raft_actors.kv.durable_actors.state.objects.parts import reachable
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.scheduling.pool import outside_pools
+from raft_actors.addons.durable_actors.state.objects.parts import reachable
 
 OBJECTS_MAX: Final = 200
 """The search for the actor follows references from a `Thread` object, and gives up after this many objects."""

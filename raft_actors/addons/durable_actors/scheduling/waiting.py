@@ -21,10 +21,10 @@ from concurrent.futures import Future
 from contextvars import Context
 from typing import Any, Final, Protocol
 
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.scheduling.pool import WorkerPool
+from raft_actors.addons.durable_actors.store import run
 from raft_actors.common.process import settle, start_daemon
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
-from raft_actors.kv.durable_actors.store import run
 
 
 class Latch:

@@ -16,20 +16,20 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from raft_actors.kv.durable_actors.commit.connection import StoreConnection
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.outgoing import Outgoing
-from raft_actors.kv.durable_actors.commit.remembered_calls import RememberedCalls
-from raft_actors.kv.durable_actors.layout import ActorManifest
-from raft_actors.kv.durable_actors.monitoring.measuring import ActorObserver
-from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
-from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
-from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.start.crashes import CrashHistory
-from raft_actors.kv.durable_actors.start.loading import StoredState
-from raft_actors.kv.durable_actors.start.succession import StateSuccession
+from raft_actors.addons.durable_actors.commit.connection import StoreConnection
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.commit.outgoing import Outgoing
+from raft_actors.addons.durable_actors.commit.remembered_calls import RememberedCalls
+from raft_actors.addons.durable_actors.layout import ActorManifest
+from raft_actors.addons.durable_actors.monitoring.measuring import ActorObserver
+from raft_actors.addons.durable_actors.monitoring.recording import ActorRecording
+from raft_actors.addons.durable_actors.process.interface import Process
+from raft_actors.addons.durable_actors.scheduling.pool import WorkerPool
+from raft_actors.addons.durable_actors.scheduling.waiting import CallWaiter
+from raft_actors.addons.durable_actors.settings import DurableSettings
+from raft_actors.addons.durable_actors.start.crashes import CrashHistory
+from raft_actors.addons.durable_actors.start.loading import StoredState
+from raft_actors.addons.durable_actors.start.succession import StateSuccession
 
 StartHook: TypeAlias = Callable[[LiveObject, StoredState, Sequence[Outgoing], ActorManifest], ActorManifest]
 """Runs before the commit that ends a start, and may block. messages/init_messages.py uses this hook for the messages

@@ -13,9 +13,9 @@ from functools import cache
 from types import FunctionType
 from typing import Any
 
-from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.objects.parts import reachable
-from raft_actors.kv.durable_actors.store import attributes_of, has_loaded_foreign_code, is_foreign, vocabulary
+from raft_actors.addons.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.addons.durable_actors.state.objects.parts import reachable
+from raft_actors.addons.durable_actors.store import attributes_of, has_loaded_foreign_code, is_foreign, vocabulary
 
 
 def renew_factories(saved: dict[str, Any], created: dict[str, Any], actor: object) -> None:

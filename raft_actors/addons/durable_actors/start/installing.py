@@ -23,22 +23,28 @@ import threading
 from collections.abc import Collection, Iterable
 from typing import Any, Final
 
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.process.advice import RESTART_THE_WORK, warn_once
+from raft_actors.addons.durable_actors.scheduling.copies import pickled_copy
+from raft_actors.addons.durable_actors.start.holders import HolderSearch, can_be_replaced, parts_of
+from raft_actors.addons.durable_actors.start.versions import CreatedState
+from raft_actors.addons.durable_actors.state.changes.attributes import set_attributes
+from raft_actors.addons.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.addons.durable_actors.state.objects.discarding import releases_something
+from raft_actors.addons.durable_actors.state.objects.in_place import InPlaceLoad
+from raft_actors.addons.durable_actors.state.objects.kinds import (
+    RESOURCES,
+    TypeKind,
+    is_constant,
+    is_read_only,
+    kind_of,
+)
+from raft_actors.addons.durable_actors.state.objects.parts import reachable, saved_among
+from raft_actors.addons.durable_actors.state.objects.ray_handles import replace_dead
+from raft_actors.addons.durable_actors.state.objects.resources import ResourceAttributes
+from raft_actors.addons.durable_actors.store import attributes_of
+from raft_actors.addons.durable_actors.stored_names import EndedTask
 from raft_actors.kv import MISSING
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.process.advice import RESTART_THE_WORK, warn_once
-from raft_actors.kv.durable_actors.scheduling.copies import pickled_copy
-from raft_actors.kv.durable_actors.start.holders import HolderSearch, can_be_replaced, parts_of
-from raft_actors.kv.durable_actors.start.versions import CreatedState
-from raft_actors.kv.durable_actors.state.changes.attributes import set_attributes
-from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
-from raft_actors.kv.durable_actors.state.objects.discarding import releases_something
-from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceLoad
-from raft_actors.kv.durable_actors.state.objects.kinds import RESOURCES, TypeKind, is_constant, is_read_only, kind_of
-from raft_actors.kv.durable_actors.state.objects.parts import reachable, saved_among
-from raft_actors.kv.durable_actors.state.objects.ray_handles import replace_dead
-from raft_actors.kv.durable_actors.state.objects.resources import ResourceAttributes
-from raft_actors.kv.durable_actors.store import attributes_of
-from raft_actors.kv.durable_actors.stored_names import EndedTask
 
 SEARCHED_OBJECTS_MAX: Final = 1000
 """The most objects of one attribute that each load of an entity searches for a placement group."""

@@ -31,19 +31,19 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+from raft_actors.addons.durable_actors.commit.bundles import open_bundles
+from raft_actors.addons.durable_actors.commit.owner import CurrentInstance, HeadChanged
+from raft_actors.addons.durable_actors.commit.reading import read_subtree
+from raft_actors.addons.durable_actors.commit.staging import StagingArea, apply_changes, in_batches, is_staged
+from raft_actors.addons.durable_actors.errors import MigrationFailed
+from raft_actors.addons.durable_actors.head import ActorHead, is_from_outside
+from raft_actors.addons.durable_actors.layout import DELETED, KEYS_AT_ONCE, ActorManifest, ActorNotes, random_name
+from raft_actors.addons.durable_actors.settings import DurableSettings
+from raft_actors.addons.durable_actors.start.succession import StateSuccession
+from raft_actors.addons.durable_actors.start.versions import require_compatible
+from raft_actors.addons.durable_actors.store import decode_listed, key_bytes_max, time_of_day_s
 from raft_actors.errors import GenerationChanged
 from raft_actors.kv import MISSING
-from raft_actors.kv.durable_actors.commit.bundles import open_bundles
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, HeadChanged
-from raft_actors.kv.durable_actors.commit.reading import read_subtree
-from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes, in_batches, is_staged
-from raft_actors.kv.durable_actors.errors import MigrationFailed
-from raft_actors.kv.durable_actors.head import ActorHead, is_from_outside
-from raft_actors.kv.durable_actors.layout import DELETED, KEYS_AT_ONCE, ActorManifest, ActorNotes, random_name
-from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.start.succession import StateSuccession
-from raft_actors.kv.durable_actors.start.versions import require_compatible
-from raft_actors.kv.durable_actors.store import decode_listed, key_bytes_max, time_of_day_s
 from raft_actors.kv.types import Encoded, Versioned
 
 

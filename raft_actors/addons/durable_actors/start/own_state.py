@@ -12,16 +12,16 @@ import contextlib
 from collections.abc import Collection
 from typing import Any, Final
 
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.errors import StateRejected
+from raft_actors.addons.durable_actors.layout import ActorManifest
+from raft_actors.addons.durable_actors.lists import List, as_plain
+from raft_actors.addons.durable_actors.scheduling.arguments import Arguments
+from raft_actors.addons.durable_actors.start.versions import CreatedState
+from raft_actors.addons.durable_actors.state.changes.fingerprints import deep_fingerprint, differ
+from raft_actors.addons.durable_actors.state.objects.kinds import is_constant
+from raft_actors.addons.durable_actors.table import Table
 from raft_actors.common.signatures import signature_of
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.errors import StateRejected
-from raft_actors.kv.durable_actors.layout import ActorManifest
-from raft_actors.kv.durable_actors.lists import List, as_plain
-from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
-from raft_actors.kv.durable_actors.start.versions import CreatedState
-from raft_actors.kv.durable_actors.state.changes.fingerprints import deep_fingerprint, differ
-from raft_actors.kv.durable_actors.state.objects.kinds import is_constant
-from raft_actors.kv.durable_actors.table import Table
 
 _CHANGED, _UNKNOWN, _SAME = 1, 0, -1
 _SELF: Final = object()

@@ -30,32 +30,31 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
-from raft_actors.kv import register_types
-from raft_actors.kv.durable_actors.commit.bundles import VALUE_LIMIT_BYTES_MIN, Bundles
-from raft_actors.kv.durable_actors.commit.committer import Committer
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait
-from raft_actors.kv.durable_actors.commit.remembered_calls import RememberedCalls
-from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
-from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
-from raft_actors.kv.durable_actors.layout import BUNDLED_FORMAT, DELETE_IF_UNUSED, FORMAT, ActorManifest, Changes
-from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter, CommitMeasurement, stored_bytes
-from raft_actors.kv.durable_actors.process.advice import LOG, warn_of_event
-from raft_actors.kv.durable_actors.process.placement_groups import InitGroups
-from raft_actors.kv.durable_actors.scheduling.pool import outside_pools
-from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
-from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, Timers
-from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.start.dependencies import Dependencies
-from raft_actors.kv.durable_actors.start.installing import StateInstaller
-from raft_actors.kv.durable_actors.start.loading import Loader, StoredState
-from raft_actors.kv.durable_actors.start.own_state import InitArguments
-from raft_actors.kv.durable_actors.start.versions import CreatedState, fit, has_to_migrate
-from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
-from raft_actors.kv.durable_actors.state.objects.missing_classes import readable_attributes
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.objects.trials import is_due_to_placeholder
-from raft_actors.kv.durable_actors.store import (
+from raft_actors.addons.durable_actors.commit.bundles import VALUE_LIMIT_BYTES_MIN, Bundles
+from raft_actors.addons.durable_actors.commit.committer import Committer
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait
+from raft_actors.addons.durable_actors.commit.remembered_calls import RememberedCalls
+from raft_actors.addons.durable_actors.commit.staging import StagingArea, write_atomically
+from raft_actors.addons.durable_actors.errors import DurableActorError, MigrationFailed
+from raft_actors.addons.durable_actors.layout import BUNDLED_FORMAT, DELETE_IF_UNUSED, FORMAT, ActorManifest, Changes
+from raft_actors.addons.durable_actors.monitoring.measuring import ActorMeter, CommitMeasurement, stored_bytes
+from raft_actors.addons.durable_actors.process.advice import LOG, warn_of_event
+from raft_actors.addons.durable_actors.process.placement_groups import InitGroups
+from raft_actors.addons.durable_actors.scheduling.pool import outside_pools
+from raft_actors.addons.durable_actors.scheduling.scheduler import Scope
+from raft_actors.addons.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, Timers
+from raft_actors.addons.durable_actors.settings import DurableSettings
+from raft_actors.addons.durable_actors.start.dependencies import Dependencies
+from raft_actors.addons.durable_actors.start.installing import StateInstaller
+from raft_actors.addons.durable_actors.start.loading import Loader, StoredState
+from raft_actors.addons.durable_actors.start.own_state import InitArguments
+from raft_actors.addons.durable_actors.start.versions import CreatedState, fit, has_to_migrate
+from raft_actors.addons.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.addons.durable_actors.state.objects.missing_classes import readable_attributes
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.addons.durable_actors.state.objects.trials import is_due_to_placeholder
+from raft_actors.addons.durable_actors.store import (
     attributes_of,
     connecting_in,
     recorder_of,
@@ -64,6 +63,7 @@ from raft_actors.kv.durable_actors.store import (
     time_of_day_s,
     value_bytes_max,
 )
+from raft_actors.kv import register_types
 from raft_actors.kv.errors import StoreFull, TypeMismatch
 
 _ROLL_BACK: Final = (

@@ -31,11 +31,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from raft_actors.errors import ConfigError, IncompatibleVersion
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
-from raft_actors.kv.durable_actors.errors import ActorReplaced, DurableActorError, StateRejected
-from raft_actors.kv.durable_actors.head import NO_RAY_ACTOR, ActorHead
-from raft_actors.kv.durable_actors.layout import (
+from raft_actors.addons.durable_actors.commit.owner import CurrentInstance
+from raft_actors.addons.durable_actors.errors import ActorReplaced, DurableActorError, StateRejected
+from raft_actors.addons.durable_actors.head import NO_RAY_ACTOR, ActorHead
+from raft_actors.addons.durable_actors.layout import (
     DELETE_IF_UNUSED,
     ENTITIES,
     REPLACED_MAX,
@@ -43,12 +42,13 @@ from raft_actors.kv.durable_actors.layout import (
     ActorKeys,
     ActorManifest,
 )
-from raft_actors.kv.durable_actors.process.advice import LOG, warn_of_event, warn_once
-from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.start import cleanup
-from raft_actors.kv.durable_actors.start.crashes import CrashHistory
-from raft_actors.kv.durable_actors.store import is_replaced
+from raft_actors.addons.durable_actors.process.advice import LOG, warn_of_event, warn_once
+from raft_actors.addons.durable_actors.process.interface import Process
+from raft_actors.addons.durable_actors.settings import DurableSettings
+from raft_actors.addons.durable_actors.start import cleanup
+from raft_actors.addons.durable_actors.start.crashes import CrashHistory
+from raft_actors.addons.durable_actors.store import is_replaced
+from raft_actors.errors import ConfigError, IncompatibleVersion
 
 CHOICES: Final = (
     "pass across_jobs=True to @kv.durable to continue from the state of an earlier job, or across_jobs=False to give "

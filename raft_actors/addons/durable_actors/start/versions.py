@@ -27,20 +27,20 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from raft_actors.addons.durable_actors.errors import MigrationFailed, StateRejected
+from raft_actors.addons.durable_actors.layout import ActorManifest
+from raft_actors.addons.durable_actors.lists import List
+from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.settings import DurableSettings
+from raft_actors.addons.durable_actors.start.factories import renew_factories
+from raft_actors.addons.durable_actors.state.changes.fingerprints import differ, fingerprint
+from raft_actors.addons.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.addons.durable_actors.state.objects.parts import saved_among
+from raft_actors.addons.durable_actors.state.objects.resources import ResourceAttributes
+from raft_actors.addons.durable_actors.state.warnings.places import PLAIN, Places, classes_by_place, warn_of_plain
+from raft_actors.addons.durable_actors.store_handles import OwnStore
+from raft_actors.addons.durable_actors.table import Table
 from raft_actors.kv import MISSING
-from raft_actors.kv.durable_actors.errors import MigrationFailed, StateRejected
-from raft_actors.kv.durable_actors.layout import ActorManifest
-from raft_actors.kv.durable_actors.lists import List
-from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.start.factories import renew_factories
-from raft_actors.kv.durable_actors.state.changes.fingerprints import differ, fingerprint
-from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.objects.parts import saved_among
-from raft_actors.kv.durable_actors.state.objects.resources import ResourceAttributes
-from raft_actors.kv.durable_actors.state.warnings.places import PLAIN, Places, classes_by_place, warn_of_plain
-from raft_actors.kv.durable_actors.store_handles import OwnStore
-from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.types import Encoded
 
 A_TABLE: Final = "table"

@@ -15,20 +15,20 @@ from typing import Any, Final
 
 from ray import cloudpickle
 
+from raft_actors.addons.durable_actors.calls.methods import WRAPPED
+from raft_actors.addons.durable_actors.process import actor_internals
+from raft_actors.addons.durable_actors.process.ray_process import is_actor_factory
+from raft_actors.addons.durable_actors.store import crash_test_store
+from raft_actors.addons.durable_actors.survival.driver import CrashTestCase, dumps
+from raft_actors.addons.durable_actors.survival.failure import CrashTestFailed
+from raft_actors.addons.durable_actors.survival.runs import scenario_runner
+from raft_actors.addons.durable_actors.survival.verdict import CrashTest, sample_points
+from raft_actors.addons.durable_actors.wrapping.wrappers import SETTINGS
 from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import checked, number
 from raft_actors.common.signatures import annotation_advice
 from raft_actors.errors import ConfigError
 from raft_actors.kv import Config
-from raft_actors.kv.durable_actors.calls.methods import WRAPPED
-from raft_actors.kv.durable_actors.process import actor_internals
-from raft_actors.kv.durable_actors.process.ray_process import is_actor_factory
-from raft_actors.kv.durable_actors.store import crash_test_store
-from raft_actors.kv.durable_actors.survival.driver import CrashTestCase, dumps
-from raft_actors.kv.durable_actors.survival.failure import CrashTestFailed
-from raft_actors.kv.durable_actors.survival.runs import scenario_runner
-from raft_actors.kv.durable_actors.survival.verdict import CrashTest, sample_points
-from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS
 
 _RUN_LIMIT: Final = number("seconds above 0, or None for no limit", lambda s: s > 0)
 

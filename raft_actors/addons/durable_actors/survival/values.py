@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from ray import cloudpickle
 
-from raft_actors.kv.durable_actors.store import attributes_of
+from raft_actors.addons.durable_actors.store import attributes_of
 
 OUTLINE_PATHS_MAX: Final = 20_000
 OUTLINE_ITEMS_MAX: Final = 500

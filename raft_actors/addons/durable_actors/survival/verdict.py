@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterator
 from itertools import chain, zip_longest
 from typing import Final, NamedTuple, Protocol
 
-from raft_actors.kv.durable_actors.survival.driver import ScenarioEnding
-from raft_actors.kv.durable_actors.survival.failure import CrashFailureKind, CrashTestFailed
-from raft_actors.kv.durable_actors.survival.monitor import CrashPoint, RunNotes, listed
-from raft_actors.kv.durable_actors.survival.values import changed_attributes, first_difference
-from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS
+from raft_actors.addons.durable_actors.survival.driver import ScenarioEnding
+from raft_actors.addons.durable_actors.survival.failure import CrashFailureKind, CrashTestFailed
+from raft_actors.addons.durable_actors.survival.monitor import CrashPoint, RunNotes, listed
+from raft_actors.addons.durable_actors.survival.values import changed_attributes, first_difference
+from raft_actors.addons.durable_actors.wrapping.wrappers import SETTINGS
 
 REFERENCE_REPEATS: Final = 2
 """How often the reference runs again before a difference is blamed on the class."""

@@ -48,18 +48,18 @@ from contextvars import copy_context
 from types import MethodType
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.calls import methods
-from raft_actors.kv.durable_actors.calls.methods import INSTANCES, IS_INSPECTING, WRAPPED, method_of, within, wrap
-from raft_actors.kv.durable_actors.messages import delivery
-from raft_actors.kv.durable_actors.messages.own_messages import DELIVER
-from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
-from raft_actors.kv.durable_actors.process import actor_internals
-from raft_actors.kv.durable_actors.process.ray_process import HANDLE_ATTRIBUTES
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, submit_once
-from raft_actors.kv.durable_actors.settings import Method
-from raft_actors.kv.durable_actors.store import run
-from raft_actors.kv.durable_actors.write_behind import confirmation
-from raft_actors.kv.durable_actors.write_behind.answering_early import CONFIRM, WriteBehindInstance
+from raft_actors.addons.durable_actors.calls import methods
+from raft_actors.addons.durable_actors.calls.methods import INSTANCES, IS_INSPECTING, WRAPPED, method_of, within, wrap
+from raft_actors.addons.durable_actors.messages import delivery
+from raft_actors.addons.durable_actors.messages.own_messages import DELIVER
+from raft_actors.addons.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
+from raft_actors.addons.durable_actors.process import actor_internals
+from raft_actors.addons.durable_actors.process.ray_process import HANDLE_ATTRIBUTES
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, submit_once
+from raft_actors.addons.durable_actors.settings import Method
+from raft_actors.addons.durable_actors.store import run
+from raft_actors.addons.durable_actors.write_behind import confirmation
+from raft_actors.addons.durable_actors.write_behind.answering_early import CONFIRM, WriteBehindInstance
 
 RAYS_CLASS: Final = "_kv_durable_rays_class"
 """The attribute of a facade's class that holds Ray's subclass."""

@@ -32,9 +32,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from raft_actors.errors import ConfigError
-from raft_actors.kv.durable_actors.calls.instance import DurableInstance
-from raft_actors.kv.durable_actors.calls.methods import (
+from raft_actors.addons.durable_actors.calls.instance import DurableInstance
+from raft_actors.addons.durable_actors.calls.methods import (
     DEACTIVATED,
     INSTANCES,
     MARKS,
@@ -43,24 +42,25 @@ from raft_actors.kv.durable_actors.calls.methods import (
     method_of,
     wrap,
 )
-from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
-from raft_actors.kv.durable_actors.lists import List
-from raft_actors.kv.durable_actors.messages.own_messages import OwnMessages
-from raft_actors.kv.durable_actors.process import actor_internals, creation, libraries, probing, ray_process
-from raft_actors.kv.durable_actors.process.interface import LocalProcess, Process
-from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
-from raft_actors.kv.durable_actors.settings import DurableSettings, Method
-from raft_actors.kv.durable_actors.start.crashes import CrashHistory
-from raft_actors.kv.durable_actors.start.dependencies import Dependencies
-from raft_actors.kv.durable_actors.start.starting import Construction
-from raft_actors.kv.durable_actors.start.succession import ActorSuccession, chosen_key
-from raft_actors.kv.durable_actors.store import attributes_of, run
-from raft_actors.kv.durable_actors.table import Table
-from raft_actors.kv.durable_actors.wrapping import ray_methods, slots
-from raft_actors.kv.durable_actors.write_behind.answering_early import WriteBehindInstance
-from raft_actors.kv.durable_actors.write_behind.deferring import WriteBehindObject
-from raft_actors.kv.durable_actors.write_behind.records import WriteBehindCalls
+from raft_actors.addons.durable_actors.commit.live import LiveObject, live_object_of
+from raft_actors.addons.durable_actors.lists import List
+from raft_actors.addons.durable_actors.messages.own_messages import OwnMessages
+from raft_actors.addons.durable_actors.process import actor_internals, creation, libraries, probing, ray_process
+from raft_actors.addons.durable_actors.process.interface import LocalProcess, Process
+from raft_actors.addons.durable_actors.scheduling.scheduler import running_object
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
+from raft_actors.addons.durable_actors.settings import DurableSettings, Method
+from raft_actors.addons.durable_actors.start.crashes import CrashHistory
+from raft_actors.addons.durable_actors.start.dependencies import Dependencies
+from raft_actors.addons.durable_actors.start.starting import Construction
+from raft_actors.addons.durable_actors.start.succession import ActorSuccession, chosen_key
+from raft_actors.addons.durable_actors.store import attributes_of, run
+from raft_actors.addons.durable_actors.table import Table
+from raft_actors.addons.durable_actors.wrapping import ray_methods, slots
+from raft_actors.addons.durable_actors.write_behind.answering_early import WriteBehindInstance
+from raft_actors.addons.durable_actors.write_behind.deferring import WriteBehindObject
+from raft_actors.addons.durable_actors.write_behind.records import WriteBehindCalls
+from raft_actors.errors import ConfigError
 from raft_actors.network import ray_internals
 
 SETTINGS: Final = "_kv_durable_settings"

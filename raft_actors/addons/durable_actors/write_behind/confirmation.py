@@ -17,15 +17,15 @@ from typing import Any
 
 from ray.exceptions import RayTaskError
 
+from raft_actors.addons.durable_actors.calls.instance import DurableInstance
+from raft_actors.addons.durable_actors.calls.methods import target_of
+from raft_actors.addons.durable_actors.errors import block_not_committed
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, submit_once
+from raft_actors.addons.durable_actors.store import run, would_stall_loop
+from raft_actors.addons.durable_actors.write_behind.answering_early import CONFIRM, WriteBehindInstance
 from raft_actors.client.timeouts import finite_s, limit_s
 from raft_actors.common.checks import checked
 from raft_actors.errors import Timeout
-from raft_actors.kv.durable_actors.calls.instance import DurableInstance
-from raft_actors.kv.durable_actors.calls.methods import target_of
-from raft_actors.kv.durable_actors.errors import block_not_committed
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, submit_once
-from raft_actors.kv.durable_actors.store import run, would_stall_loop
-from raft_actors.kv.durable_actors.write_behind.answering_early import CONFIRM, WriteBehindInstance
 from raft_actors.kv.errors import InvalidArgument, UseAio
 from raft_actors.network.actors import ACTOR_DOWN, head_timeout, result_of
 from raft_actors.network.names import shell_command

@@ -52,16 +52,16 @@ from collections.abc import AsyncIterator, Collection
 from functools import partial
 from typing import Final
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
-from raft_actors.kv.durable_actors.process.ray_objects import ACTOR_EXITS
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.call_states import CallStage, Sharing
-from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, Timers
-from raft_actors.kv.durable_actors.settings import DurableSettings, Method
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.commit.checkpoint import StateCheckpoint
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.commit.owner import CurrentInstance
+from raft_actors.addons.durable_actors.process.ray_objects import ACTOR_EXITS
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.scheduling.call_states import CallStage, Sharing
+from raft_actors.addons.durable_actors.scheduling.endings import BodyEnding
+from raft_actors.addons.durable_actors.scheduling.waiting import CallWaiter, Latch, Timers
+from raft_actors.addons.durable_actors.settings import DurableSettings, Method
 
 ANSWER_NOW: Final = StateCheckpoint()
 """A sentinel that `end_call` returns in place of a checkpoint: the call answers without waiting for a commit."""

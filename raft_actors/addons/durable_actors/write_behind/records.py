@@ -9,7 +9,7 @@ So the actor keeps up to ten times `keep_calls` records for a minute.
 
 from __future__ import annotations
 
-from raft_actors.kv.durable_actors.commit.remembered_calls import RememberedCalls
+from raft_actors.addons.durable_actors.commit.remembered_calls import RememberedCalls
 
 
 class WriteBehindCalls(RememberedCalls):

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import ray
 
-from raft_actors.kv.durable_actors.process import advice
+from raft_actors.addons.durable_actors.process import advice
 from tests.support.cluster.world import eventually, kill_process
 
 ANSWER_S: Final = 120.0

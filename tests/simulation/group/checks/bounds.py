@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 
-from raft_actors.application.applier import Applier
-from raft_actors.application.settings import HostLimits
 from raft_actors.core.effects import SendReply
 from raft_actors.core.entries import ENTRY_OVERHEAD_BYTES
 from raft_actors.core.replication import URGENT_BYTES_MAX, unsettled_bytes
@@ -18,6 +16,8 @@ from raft_actors.peer.delivery.feed import CALLS_MAX
 from raft_actors.peer.engine import PENDING_CALLS_MAX, PeerEngine
 from raft_actors.peer.replication.window import CallKind
 from raft_actors.peer.snapshots.job import SLICES_AHEAD_MAX
+from raft_actors.server.applier import Applier
+from raft_actors.server.settings import HostLimits
 from tests.simulation.group.checks.violation import Violation
 
 OWN_PROPOSALS_MAX = (CALLS_MAX + 1) * len(WriteClass) * HostLimits().proposals_in_flight_max

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raft_actors.application.applier import Applier
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, MemberId
 from raft_actors.protocol.application_messages import Provenance
+from raft_actors.server.applier import Applier
 from tests.simulation.group.checks import bounds
 from tests.simulation.group.checks.commits import Commits
 from tests.simulation.group.checks.violation import SimMember, Violation

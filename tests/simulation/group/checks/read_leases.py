@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raft_actors.application.applier import Applier
-from raft_actors.application.reads import ReadLease
 from raft_actors.common.clock import Clock
+from raft_actors.server.applier import Applier
+from raft_actors.server.reads import ReadLease
 from tests.simulation.group.checks.violation import Violation
 
 

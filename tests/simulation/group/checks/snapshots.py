@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from hashlib import blake2b
 
-from raft_actors.application.applier import read_version
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.protocol.codec import FieldReader
+from raft_actors.server.applier import read_version
 from tests.simulation.group.checks.commits import Commits
 from tests.simulation.group.checks.machines import Machines
 from tests.simulation.group.checks.tree import Node, Tree

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from raft_actors.application.applier import Applier
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.peer.engine import PeerEngine
+from raft_actors.server.applier import Applier
 
 
 class Violation(AssertionError):

@@ -2,7 +2,7 @@
 
 import sys
 
-from raft_actors.kv.durable_actors.survival import driver
+from raft_actors.addons.durable_actors.survival import driver
 
 if __name__ == "__main__":
     sys.path[:] = sys.argv[2:]

@@ -39,7 +39,7 @@ LOADED = (
     "ray._private.arrow_serialization",
     "ray.dag.compiled_dag_node",
 )
-DURABLE_ACTORS = "raft_actors.kv.durable_actors"
+DURABLE_ACTORS = "raft_actors.addons.durable_actors"
 
 
 def serve(address: str) -> list[str]:

@@ -24,13 +24,13 @@ from unittest import mock
 from hypothesis import strategies as st
 
 from raft_actors import RaftActorsError, kv
+from raft_actors.addons.durable_actors.layout import ActorManifest
+from raft_actors.addons.durable_actors.scheduling.waiting import BackgroundThread
+from raft_actors.addons.durable_actors.state.changes.attributes import saved_attributes
+from raft_actors.addons.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.addons.durable_actors.wrapping import ray_methods, wrappers
 from raft_actors.kv.calls import Calls, discard_coroutine
-from raft_actors.kv.durable_actors.layout import ActorManifest
-from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread
-from raft_actors.kv.durable_actors.state.changes.attributes import saved_attributes
-from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.wrapping import ray_methods, wrappers
 from raft_actors.kv.testing import memory_store
 from tests.support.kv import durable
 from tests.support.kv.differential import oracle

@@ -21,7 +21,7 @@ import numpy as np
 import pandas as pd
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.table import UnreadEntry
+from raft_actors.addons.durable_actors.table import UnreadEntry
 
 LOCKS: Final = (asyncio.Lock, type(threading.Lock()), type(threading.RLock()))
 

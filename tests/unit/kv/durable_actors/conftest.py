@@ -7,13 +7,13 @@ from collections.abc import Iterator
 import pytest
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.calls import lifecycle
+from raft_actors.addons.durable_actors.commit import lease
+from raft_actors.addons.durable_actors.process import advice
+from raft_actors.addons.durable_actors.start import crashes
+from raft_actors.addons.durable_actors.wrapping import wrappers
 from raft_actors.kv import stand_ins
 from raft_actors.kv.calls import Calls
-from raft_actors.kv.durable_actors.calls import lifecycle
-from raft_actors.kv.durable_actors.commit import lease
-from raft_actors.kv.durable_actors.process import advice
-from raft_actors.kv.durable_actors.start import crashes
-from raft_actors.kv.durable_actors.wrapping import wrappers
 from raft_actors.kv.pickling import type_rules
 from raft_actors.kv.recipes import renewal
 from tests.support.kv.durable import DurableRig, LeaseClock, PlayedProcess

@@ -27,11 +27,11 @@ import pandas as pd
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.scheduling.arguments import copy_arguments
-from raft_actors.kv.durable_actors.state.changes import entries
-from raft_actors.kv.durable_actors.state.objects.kinds import is_constant
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.scheduling.arguments import copy_arguments
+from raft_actors.addons.durable_actors.state.changes import entries
+from raft_actors.addons.durable_actors.state.objects.kinds import is_constant
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
 from tests.support.kv.durable import DurableRig, live, on_a_loop, settle
 
 pytestmark = pytest.mark.usefixtures("rig")

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.entities.caller.in_memory import MemoryHost
+from raft_actors.addons.durable_actors.entities.envelopes import CallEnvelope
+from raft_actors.addons.durable_actors.entities.host import answered_results
+from raft_actors.addons.durable_actors.store import EncodedCommit, time_of_day_ms
 from raft_actors.errors import Timeout
-from raft_actors.kv.durable_actors.entities.caller.in_memory import MemoryHost
-from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
-from raft_actors.kv.durable_actors.entities.host import answered_results
-from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms
 from raft_actors.kv.testing import ManualClock
 from tests.support.kv.waiters import LONG_S, until
 

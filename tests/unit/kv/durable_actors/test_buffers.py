@@ -19,10 +19,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.commit.staging import apply_changes
-from raft_actors.kv.durable_actors.state.changes import chunks, packing, pages
-from raft_actors.kv.durable_actors.state.changes.pieces import PieceFile, same_bytes
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.commit.staging import apply_changes
+from raft_actors.addons.durable_actors.state.changes import chunks, packing, pages
+from raft_actors.addons.durable_actors.state.changes.pieces import PieceFile, same_bytes
+from raft_actors.addons.durable_actors.store import unreserved
 from tests.support.kv.boxes import box
 from tests.support.kv.durable import DurableRig, full, passes
 

@@ -16,11 +16,11 @@ import msgpack
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.admin.inspection import read_with_sizes
-from raft_actors.kv.durable_actors.commit import bundles, staging
-from raft_actors.kv.durable_actors.commit.committer import Committer
-from raft_actors.kv.durable_actors.layout import ActorKeys
-from raft_actors.kv.durable_actors.store import EncodedCommit, unreserved
+from raft_actors.addons.durable_actors.admin.inspection import read_with_sizes
+from raft_actors.addons.durable_actors.commit import bundles, staging
+from raft_actors.addons.durable_actors.commit.committer import Committer
+from raft_actors.addons.durable_actors.layout import ActorKeys
+from raft_actors.addons.durable_actors.store import EncodedCommit, unreserved
 from raft_actors.kv.errors import ValueUnreadable
 from raft_actors.kv.server import keyspace, machine
 from raft_actors.kv.testing import ManualClock, memory_store

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.calls.decision import RecordLoss, RejectCall, ReplayRecord, RunMethod, decide
-from raft_actors.kv.durable_actors.records import RecordedEnding
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.settings import Method
+from raft_actors.addons.durable_actors.calls.decision import RecordLoss, RejectCall, ReplayRecord, RunMethod, decide
+from raft_actors.addons.durable_actors.records import RecordedEnding
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.settings import Method
 
 COMMITS_OF_A_RUN = [(), ("committed",), ("in doubt",), ("committed", "in doubt")]
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from raft_actors.addons.durable_actors.process.class_pickle import pickled_class
 from raft_actors.errors import ConfigError
-from raft_actors.kv.durable_actors.process.class_pickle import pickled_class
 
 SCRIPT = """
 import functools, threading

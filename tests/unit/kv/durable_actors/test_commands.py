@@ -13,10 +13,10 @@ import pytest
 from click.testing import CliRunner
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.cli import commands as actors
+from raft_actors.addons.durable_actors.cli.demo_step import TicketsOutcome
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
-from raft_actors.kv.durable_actors.cli import commands as actors
-from raft_actors.kv.durable_actors.cli.demo_step import TicketsOutcome
 from raft_actors.kv.testing import ManualClock, memory_store
 from tests.support.kv.waiters import LONG_S
 

@@ -19,11 +19,11 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.calls import lifecycle
-from raft_actors.kv.durable_actors.commit import live as live_module
-from raft_actors.kv.durable_actors.scheduling import mutex
-from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread
-from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer
+from raft_actors.addons.durable_actors.calls import lifecycle
+from raft_actors.addons.durable_actors.commit import live as live_module
+from raft_actors.addons.durable_actors.scheduling import mutex
+from raft_actors.addons.durable_actors.scheduling.waiting import BackgroundThread
+from raft_actors.addons.durable_actors.state.objects.primitives import PrimitiveReducer
 from tests.support.kv.durable import (
     DurableRig,
     Exited,

@@ -16,11 +16,11 @@ from unittest.mock import Mock
 import pytest
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.admin import copying, inspection, removal
+from raft_actors.addons.durable_actors.commit import staging
+from raft_actors.addons.durable_actors.layout import UNNAMED, ActorKeys
+from raft_actors.addons.durable_actors.process import ray_process
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv.durable_actors.admin import copying, inspection, removal
-from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.layout import UNNAMED, ActorKeys
-from raft_actors.kv.durable_actors.process import ray_process
 from raft_actors.kv.testing import ManualClock, memory_store
 from tests.support import error_cases
 from tests.support.kv import durable_errors

@@ -16,16 +16,16 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.commit import live
-from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
-from raft_actors.kv.durable_actors.commit.committer import Committer
-from raft_actors.kv.durable_actors.entities.caller.in_memory import LocalStream
-from raft_actors.kv.durable_actors.entities.host import deactivation
-from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
-from raft_actors.kv.durable_actors.state.changes.diffs.tracking import ITEMS_MIN
-from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.store import EncodedCommit
+from raft_actors.addons.durable_actors.commit import live
+from raft_actors.addons.durable_actors.commit.checkpoint import StateCheckpoint
+from raft_actors.addons.durable_actors.commit.committer import Committer
+from raft_actors.addons.durable_actors.entities.caller.in_memory import LocalStream
+from raft_actors.addons.durable_actors.entities.host import deactivation
+from raft_actors.addons.durable_actors.state.changes.chunks import ChunkedValues
+from raft_actors.addons.durable_actors.state.changes.diffs.tracking import ITEMS_MIN
+from raft_actors.addons.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.addons.durable_actors.store import EncodedCommit
 from raft_actors.kv.testing import ManualClock
 from tests.support.kv.waiters import LONG_S, until
 

@@ -11,11 +11,11 @@ from functools import partial
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.commit.staging import LIST_KEYS_MAX, StagingArea
-from raft_actors.kv.durable_actors.layout import ActorKeys
-from raft_actors.kv.durable_actors.state.changes import chunks
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.commit import staging
+from raft_actors.addons.durable_actors.commit.staging import LIST_KEYS_MAX, StagingArea
+from raft_actors.addons.durable_actors.layout import ActorKeys
+from raft_actors.addons.durable_actors.state.changes import chunks
+from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.kv.errors import ValueUnreadable
 from tests.support.kv.waiters import LONG_S
 

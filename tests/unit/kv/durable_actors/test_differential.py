@@ -17,8 +17,8 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
-from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.state.changes import entries, outside_holders
+from raft_actors.addons.durable_actors.commit import staging
+from raft_actors.addons.durable_actors.state.changes import entries, outside_holders
 from tests.support.kv import diffs
 from tests.support.kv.differential.driver import FAULTS, WAYS, Crash, Fault, Send, Step, history_of, scripts
 from tests.support.kv.differential.fingerprint import fingerprint

@@ -15,15 +15,15 @@ from typing import Any, NamedTuple
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.commit.staging import apply_changes
-from raft_actors.kv.durable_actors.layout import CONTAINERS, Changes
-from raft_actors.kv.durable_actors.state.changes import tracker
-from raft_actors.kv.durable_actors.state.changes.chunks import sizes_by_path
-from raft_actors.kv.durable_actors.state.changes.diffs import container, journal, tracking
-from raft_actors.kv.durable_actors.state.changes.diffs.edits import apply_edits, are_identical, find_edits
-from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.commit.staging import apply_changes
+from raft_actors.addons.durable_actors.layout import CONTAINERS, Changes
+from raft_actors.addons.durable_actors.state.changes import tracker
+from raft_actors.addons.durable_actors.state.changes.chunks import sizes_by_path
+from raft_actors.addons.durable_actors.state.changes.diffs import container, journal, tracking
+from raft_actors.addons.durable_actors.state.changes.diffs.edits import apply_edits, are_identical, find_edits
+from raft_actors.addons.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.addons.durable_actors.store import unreserved
 from tests.support.kv import diffs
 from tests.support.kv.durable import DurableRig
 

@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.calls import watchdog
-from raft_actors.kv.durable_actors.process import advice
-from raft_actors.kv.durable_actors.scheduling import mutex
+from raft_actors.addons.durable_actors.calls import watchdog
+from raft_actors.addons.durable_actors.process import advice
+from raft_actors.addons.durable_actors.scheduling import mutex
 from tests.support.kv import advised
 from tests.support.kv.advised import block_until, durable, is_reached, warnings
 from tests.support.kv.durable import begin, live, on_a_loop, settle

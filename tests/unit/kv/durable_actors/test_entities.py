@@ -22,24 +22,29 @@ from ray.exceptions import PendingCallsLimitExceeded
 from ray.util.placement_group import PlacementGroup
 
 from raft_actors import analysis, kv
+from raft_actors.addons.durable_actors.admin.removal import StateRemoval
+from raft_actors.addons.durable_actors.calls import watchdog
+from raft_actors.addons.durable_actors.cli.findings import stored_findings
+from raft_actors.addons.durable_actors.collection_keys import PLANS, CollectionPlan
+from raft_actors.addons.durable_actors.commit import live as live_objects
+from raft_actors.addons.durable_actors.commit import staging
+from raft_actors.addons.durable_actors.entities import deletion, routes
+from raft_actors.addons.durable_actors.entities.caller import deployment, in_memory
+from raft_actors.addons.durable_actors.entities.host import host, reporting
+from raft_actors.addons.durable_actors.entities.host.group_read import GroupReader
+from raft_actors.addons.durable_actors.entities.task_ids import RECORD_TTL_S
+from raft_actors.addons.durable_actors.layout import ActorKeys
+from raft_actors.addons.durable_actors.messages import backlog
+from raft_actors.addons.durable_actors.messages.stored import (
+    StoredMessage,
+    failed_message_key,
+    new_message_key,
+    timer_key,
+)
+from raft_actors.addons.durable_actors.process import advice
+from raft_actors.addons.durable_actors.store import EncodedCommit, time_of_day_ms, unreserved
 from raft_actors.analysis.frames import is_of_actors
 from raft_actors.errors import HeadUnreachable
-from raft_actors.kv.durable_actors.admin.removal import StateRemoval
-from raft_actors.kv.durable_actors.calls import watchdog
-from raft_actors.kv.durable_actors.cli.findings import stored_findings
-from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan
-from raft_actors.kv.durable_actors.commit import live as live_objects
-from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.entities import deletion, routes
-from raft_actors.kv.durable_actors.entities.caller import deployment, in_memory
-from raft_actors.kv.durable_actors.entities.host import host, reporting
-from raft_actors.kv.durable_actors.entities.host.group_read import GroupReader
-from raft_actors.kv.durable_actors.entities.task_ids import RECORD_TTL_S
-from raft_actors.kv.durable_actors.layout import ActorKeys
-from raft_actors.kv.durable_actors.messages import backlog
-from raft_actors.kv.durable_actors.messages.stored import StoredMessage, failed_message_key, new_message_key, timer_key
-from raft_actors.kv.durable_actors.process import advice
-from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms, unreserved
 from raft_actors.kv.testing import ManualClock
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.kv.durable import on_a_loop

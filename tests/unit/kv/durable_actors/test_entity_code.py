@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.cli.findings import stored_findings
-from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS
+from raft_actors.addons.durable_actors.cli.findings import stored_findings
+from raft_actors.addons.durable_actors.wrapping.wrappers import SETTINGS
 from raft_actors.kv.testing import ManualClock, memory_store
 from raft_actors.network import ray_internals
 from tests.support.kv.waiters import LONG_S

@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.commit import committer, staging
-from raft_actors.kv.durable_actors.commit.outside import OutsideWriter
-from raft_actors.kv.durable_actors.entities import deletion
-from raft_actors.kv.durable_actors.entities.caller import handles
-from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
-from raft_actors.kv.durable_actors.entities.task_ids import RECORD_TTL_S
-from raft_actors.kv.durable_actors.layout import ActorKeys
-from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms
+from raft_actors.addons.durable_actors.commit import committer, staging
+from raft_actors.addons.durable_actors.commit.outside import OutsideWriter
+from raft_actors.addons.durable_actors.entities import deletion
+from raft_actors.addons.durable_actors.entities.caller import handles
+from raft_actors.addons.durable_actors.entities.envelopes import CallEnvelope
+from raft_actors.addons.durable_actors.entities.task_ids import RECORD_TTL_S
+from raft_actors.addons.durable_actors.layout import ActorKeys
+from raft_actors.addons.durable_actors.store import EncodedCommit, time_of_day_ms
 from raft_actors.kv.testing import ManualClock
 from tests.support.kv.waiters import LONG_S, until
 
@@ -482,7 +482,7 @@ def test_a_thread_that_a_forced_move_has_left_behind_deletes_nothing(
                 failures.append(failure)
                 raise
 
-    monkeypatch.setattr("raft_actors.kv.durable_actors.entities.host.deactivation.UNWIND_S", 0)
+    monkeypatch.setattr("raft_actors.addons.durable_actors.entities.host.deactivation.UNWIND_S", 0)
     sessions, failures = sessions_of(Slow), list[Exception]()
     call = sessions["ann"].log_out_after_gate.remote()
     assert ENTERED.wait(LONG_S)

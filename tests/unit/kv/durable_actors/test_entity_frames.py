@@ -19,13 +19,13 @@ import pandas as pd
 import pytest
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.commit.staging import StagingArea
+from raft_actors.addons.durable_actors.entities.caller import data_frame
+from raft_actors.addons.durable_actors.layout import ActorKeys
+from raft_actors.addons.durable_actors.state.changes.fingerprints import fingerprint
+from raft_actors.addons.durable_actors.store import time_of_day_s, unreserved
 from raft_actors.cluster.caller import progress
 from raft_actors.errors import Timeout
-from raft_actors.kv.durable_actors.commit.staging import StagingArea
-from raft_actors.kv.durable_actors.entities.caller import data_frame
-from raft_actors.kv.durable_actors.layout import ActorKeys
-from raft_actors.kv.durable_actors.state.changes.fingerprints import fingerprint
-from raft_actors.kv.durable_actors.store import time_of_day_s, unreserved
 from raft_actors.kv.errors import AnswerMalformed, HistoryGone
 from raft_actors.kv.server import machine
 from raft_actors.kv.testing import ManualClock

@@ -21,14 +21,14 @@ from ray.actor import exit_actor
 from ray.util.metrics import Metric
 
 from raft_actors import analysis, kv
-from raft_actors.kv.durable_actors.calls import lifecycle
-from raft_actors.kv.durable_actors.collection_keys import PLANS, STATUSES
-from raft_actors.kv.durable_actors.commit import committer, staging
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
-from raft_actors.kv.durable_actors.entities import order
-from raft_actors.kv.durable_actors.entities.caller.deployment import _new_plan
-from raft_actors.kv.durable_actors.entities.deletion import delete_from_outside
-from raft_actors.kv.durable_actors.entities.host import (
+from raft_actors.addons.durable_actors.calls import lifecycle
+from raft_actors.addons.durable_actors.collection_keys import PLANS, STATUSES
+from raft_actors.addons.durable_actors.commit import committer, staging
+from raft_actors.addons.durable_actors.commit.owner import CurrentInstance
+from raft_actors.addons.durable_actors.entities import order
+from raft_actors.addons.durable_actors.entities.caller.deployment import _new_plan
+from raft_actors.addons.durable_actors.entities.deletion import delete_from_outside
+from raft_actors.addons.durable_actors.entities.host import (
     expiring_calls,
     group_commit,
     group_read,
@@ -37,20 +37,20 @@ from raft_actors.kv.durable_actors.entities.host import (
     shared_services,
     suspects,
 )
-from raft_actors.kv.durable_actors.entities.host.activation import Deactivated
-from raft_actors.kv.durable_actors.entities.host.activations import Activations
-from raft_actors.kv.durable_actors.entities.host.context import Cause
-from raft_actors.kv.durable_actors.entities.host.host import Host
-from raft_actors.kv.durable_actors.entities.present_call import EntityCall
-from raft_actors.kv.durable_actors.entities.task_ids import short_id
-from raft_actors.kv.durable_actors.layout import MANIFESTS, MESSAGES
-from raft_actors.kv.durable_actors.messages.schedule import DueMessage
-from raft_actors.kv.durable_actors.messages.stored import timer_key
-from raft_actors.kv.durable_actors.monitoring.metrics import COLLECTION_METRICS
-from raft_actors.kv.durable_actors.process.interface import LocalProcess
-from raft_actors.kv.durable_actors.scheduling import pool
-from raft_actors.kv.durable_actors.start import holders, loading, starting
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.entities.host.activation import Deactivated
+from raft_actors.addons.durable_actors.entities.host.activations import Activations
+from raft_actors.addons.durable_actors.entities.host.context import Cause
+from raft_actors.addons.durable_actors.entities.host.host import Host
+from raft_actors.addons.durable_actors.entities.present_call import EntityCall
+from raft_actors.addons.durable_actors.entities.task_ids import short_id
+from raft_actors.addons.durable_actors.layout import MANIFESTS, MESSAGES
+from raft_actors.addons.durable_actors.messages.schedule import DueMessage
+from raft_actors.addons.durable_actors.messages.stored import timer_key
+from raft_actors.addons.durable_actors.monitoring.metrics import COLLECTION_METRICS
+from raft_actors.addons.durable_actors.process.interface import LocalProcess
+from raft_actors.addons.durable_actors.scheduling import pool
+from raft_actors.addons.durable_actors.start import holders, loading, starting
+from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.kv.durable import (
     DurableRig,
@@ -955,7 +955,7 @@ def test_the_report_has_one_line_with_the_last_counts_of_a_collection(
 async def test_a_host_warns_of_a_blocked_event_loop(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft_actors.kv.durable_actors.entities.host.host.TICK_S", 0.001)
+    monkeypatch.setattr("raft_actors.addons.durable_actors.entities.host.host.TICK_S", 0.001)
     host = Mock(_plans=Mock(own=Mock(is_async=True, class_name="Blocker")))
     watching = asyncio.create_task(Host._evict_and_watch_loop(host))
     until_s = time.monotonic() + LONG_S

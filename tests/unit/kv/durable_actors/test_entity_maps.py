@@ -22,14 +22,14 @@ import pytest
 from ray.exceptions import PendingCallsLimitExceeded
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.commit.committer import Committer
-from raft_actors.kv.durable_actors.entities.caller import map_sender
-from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
-from raft_actors.kv.durable_actors.entities.host import row_group
-from raft_actors.kv.durable_actors.entities.host.host import Host
-from raft_actors.kv.durable_actors.errors import MapFailed
-from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
-from raft_actors.kv.durable_actors.store import EncodedCommit
+from raft_actors.addons.durable_actors.commit.committer import Committer
+from raft_actors.addons.durable_actors.entities.caller import map_sender
+from raft_actors.addons.durable_actors.entities.envelopes import CallEnvelope
+from raft_actors.addons.durable_actors.entities.host import row_group
+from raft_actors.addons.durable_actors.entities.host.host import Host
+from raft_actors.addons.durable_actors.errors import MapFailed
+from raft_actors.addons.durable_actors.scheduling.waiting import submit_once
+from raft_actors.addons.durable_actors.store import EncodedCommit
 from raft_actors.kv.testing import ManualClock
 from tests.support.kv.waiters import LONG_S, until
 

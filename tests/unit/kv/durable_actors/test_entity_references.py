@@ -14,10 +14,10 @@ import pytest
 import ray
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.commit import live
-from raft_actors.kv.durable_actors.entities.host import host
-from raft_actors.kv.durable_actors.process import ray_objects
-from raft_actors.kv.durable_actors.store import EncodedCommit
+from raft_actors.addons.durable_actors.commit import live
+from raft_actors.addons.durable_actors.entities.host import host
+from raft_actors.addons.durable_actors.process import ray_objects
+from raft_actors.addons.durable_actors.store import EncodedCommit
 from raft_actors.kv.testing import ManualClock
 from tests.support.kv.waiters import LONG_S, until
 

@@ -15,10 +15,10 @@ from unittest.mock import Mock
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.calls import watchdog
-from raft_actors.kv.durable_actors.commit import live as live_module
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.entities.host import host
+from raft_actors.addons.durable_actors.calls import watchdog
+from raft_actors.addons.durable_actors.commit import live as live_module
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.entities.host import host
 from raft_actors.kv.testing import ManualClock, memory_store
 from tests.campaigns.storage.memory import tracing
 from tests.support.kv.advised import warnings

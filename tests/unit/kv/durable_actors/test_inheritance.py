@@ -12,12 +12,12 @@ from unittest import mock
 import pytest
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.calls import lifecycle
+from raft_actors.addons.durable_actors.layout import ActorKeys
+from raft_actors.addons.durable_actors.process import advice, ray_process
+from raft_actors.addons.durable_actors.start import cleanup
+from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors.calls import lifecycle
-from raft_actors.kv.durable_actors.layout import ActorKeys
-from raft_actors.kv.durable_actors.process import advice, ray_process
-from raft_actors.kv.durable_actors.start import cleanup
-from raft_actors.kv.durable_actors.store import unreserved
 from raft_actors.network import ray_internals
 from tests.support.kv import durable_errors
 from tests.support.kv.durable import DurableRig, Exited, PlayedProcess, after, die
@@ -189,7 +189,7 @@ def test_equal_job_ids_of_two_clusters_are_two_jobs(monkeypatch: pytest.MonkeyPa
 def test_only_the_first_start_of_an_undecided_actor_announces_the_question(
     settings: dict[str, Any], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft_actors.kv.durable_actors.start.succession.is_replaced", lambda _: False)
+    monkeypatch.setattr("raft_actors.addons.durable_actors.start.succession.is_replaced", lambda _: False)
     monkeypatch.setattr(lifecycle, "ActorMonitor", mock.Mock())
     monkeypatch.setattr(cleanup, "in_background", lambda job: job())
     for _ in range(2):

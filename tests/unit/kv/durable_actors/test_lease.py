@@ -16,12 +16,12 @@ from unittest import mock
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.admin import removal
-from raft_actors.kv.durable_actors.commit import lease, outside
-from raft_actors.kv.durable_actors.head import is_marked
-from raft_actors.kv.durable_actors.layout import ENTITIES, UNNAMED, ActorKeys
-from raft_actors.kv.durable_actors.start import cleanup
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.admin import removal
+from raft_actors.addons.durable_actors.commit import lease, outside
+from raft_actors.addons.durable_actors.head import is_marked
+from raft_actors.addons.durable_actors.layout import ENTITIES, UNNAMED, ActorKeys
+from raft_actors.addons.durable_actors.start import cleanup
+from raft_actors.addons.durable_actors.store import unreserved
 from tests.support.kv.durable import (
     DurableRig,
     Exited,

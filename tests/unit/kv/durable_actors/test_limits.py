@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.commit import large_calls, remembered_calls, staging
-from raft_actors.kv.durable_actors.layout import FALLBACK, MANIFESTS, ActorKeys
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.commit import large_calls, remembered_calls, staging
+from raft_actors.addons.durable_actors.layout import FALLBACK, MANIFESTS, ActorKeys
+from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.kv.server import keyspace
 from tests.support.kv import diffs
 from tests.support.kv.durable import DurableRig, Exited, Fault, after, answer_lost, call, die, down, live, passes

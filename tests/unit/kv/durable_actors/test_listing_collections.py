@@ -10,18 +10,23 @@ import pandas as pd
 import pytest
 
 from raft_actors import analysis, kv
-from raft_actors.kv.durable_actors.admin import listing
-from raft_actors.kv.durable_actors.cli.findings import stored_findings
-from raft_actors.kv.durable_actors.collection_keys import (
+from raft_actors.addons.durable_actors.admin import listing
+from raft_actors.addons.durable_actors.cli.findings import stored_findings
+from raft_actors.addons.durable_actors.collection_keys import (
     PLANS,
     PROTOCOL,
     CollectionPlan,
     HostStatus,
     status_prefix,
 )
-from raft_actors.kv.durable_actors.layout import ActorKeys, ActorManifest, ActorNotes, LoggedWarning
-from raft_actors.kv.durable_actors.messages.stored import StoredMessage, failed_message_key, new_message_key, timer_key
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.layout import ActorKeys, ActorManifest, ActorNotes, LoggedWarning
+from raft_actors.addons.durable_actors.messages.stored import (
+    StoredMessage,
+    failed_message_key,
+    new_message_key,
+    timer_key,
+)
+from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.recording.schema import CALL_PHASES
 from tests.support.kv.durable import DurableRig
 

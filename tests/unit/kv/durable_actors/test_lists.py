@@ -26,11 +26,11 @@ import numpy as np
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.errors import MigrationFailed
-from raft_actors.kv.durable_actors.process import advice
-from raft_actors.kv.durable_actors.state.changes import entries, entry_cost, items
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.table import UnreadEntry
+from raft_actors.addons.durable_actors.errors import MigrationFailed
+from raft_actors.addons.durable_actors.process import advice
+from raft_actors.addons.durable_actors.state.changes import entries, entry_cost, items
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.addons.durable_actors.table import UnreadEntry
 from raft_actors.kv.pickling import classes
 from tests.support.kv.durable import DurableRig, call, live, on_a_loop, settle
 

@@ -20,8 +20,8 @@ import pandas as pd
 import pytest
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv import cpython
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from tests.support.kv import diffs
 from tests.support.kv.durable import DurableRig, live
 

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.layout import ActorKeys
+from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.kv.cli.options import Common
-from raft_actors.kv.durable_actors.layout import ActorKeys
-from raft_actors.kv.durable_actors.store import unreserved
 from raft_actors.kv.testing import memory_store
 from tests.support.kv.dumps import Pipe, dump, run
 from tests.support.kv.waiters import LONG_S

@@ -15,8 +15,8 @@ import numpy as np
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.state.objects.parts import saved_parts
-from raft_actors.kv.durable_actors.state.warnings import differences, id_keys, losses, module_globals
+from raft_actors.addons.durable_actors.state.objects.parts import saved_parts
+from raft_actors.addons.durable_actors.state.warnings import differences, id_keys, losses, module_globals
 from tests.support.kv.boxes import Sketch, box
 
 pytestmark = pytest.mark.usefixtures("rig", "own_type_rules")

@@ -22,27 +22,27 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.client import shared_client
-from raft_actors.kv.calls import run
-from raft_actors.kv.durable_actors.admin import copying, inspection, repairing
-from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.layout import MESSAGES, ActorKeys, messages_prefix
-from raft_actors.kv.durable_actors.messages import delivery, lock_waits, schedule
-from raft_actors.kv.durable_actors.messages.addresses import Addressed
-from raft_actors.kv.durable_actors.messages.dispatcher import SETTLE_POLL_S, Dispatcher, is_waiting
-from raft_actors.kv.durable_actors.messages.own_messages import OwnMessages
-from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage, Schedule
-from raft_actors.kv.durable_actors.messages.stored import (
+from raft_actors.addons.durable_actors.admin import copying, inspection, repairing
+from raft_actors.addons.durable_actors.commit import staging
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.layout import MESSAGES, ActorKeys, messages_prefix
+from raft_actors.addons.durable_actors.messages import delivery, lock_waits, schedule
+from raft_actors.addons.durable_actors.messages.addresses import Addressed
+from raft_actors.addons.durable_actors.messages.dispatcher import SETTLE_POLL_S, Dispatcher, is_waiting
+from raft_actors.addons.durable_actors.messages.own_messages import OwnMessages
+from raft_actors.addons.durable_actors.messages.schedule import DeliveryOutcome, DueMessage, Schedule
+from raft_actors.addons.durable_actors.messages.stored import (
     StoredMessage,
     new_message_key,
     target_of_message,
     timer_key,
     timer_of_message,
 )
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Suspending, submit_once
-from raft_actors.kv.durable_actors.store import time_of_day_ms, unreserved, watch_in_pages
-from raft_actors.kv.durable_actors.wrapping.wrappers import instance_of
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, Suspending, submit_once
+from raft_actors.addons.durable_actors.store import time_of_day_ms, unreserved, watch_in_pages
+from raft_actors.addons.durable_actors.wrapping.wrappers import instance_of
+from raft_actors.client import shared_client
+from raft_actors.kv.calls import run
 from raft_actors.kv.recipes import paged_watch, watch_hub
 from raft_actors.kv.recipes.subscription import Subscription
 from raft_actors.kv.server import change_log
@@ -1384,7 +1384,7 @@ def test_a_failed_watch_begins_again(rig: DurableRig, store: kv.Client, monkeypa
         patch.undo()
         raise kv.Timeout("the store is silent")
 
-    monkeypatch.setattr("raft_actors.kv.durable_actors.messages.dispatcher.WATCH_AGAIN_S", 0)
+    monkeypatch.setattr("raft_actors.addons.durable_actors.messages.dispatcher.WATCH_AGAIN_S", 0)
     (actor := diary()).later("cancelled", delay_s=1, timer="tea")
     actor.later("kept", delay_s=1)
     rig.clock.advance(0)

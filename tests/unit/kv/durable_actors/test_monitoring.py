@@ -24,25 +24,25 @@ import ray.util.metrics
 from click.testing import CliRunner
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors import head as head_module
+from raft_actors.addons.durable_actors.admin import listing
+from raft_actors.addons.durable_actors.admin.inspection import read_with_sizes
+from raft_actors.addons.durable_actors.cli import findings as actor_findings
+from raft_actors.addons.durable_actors.cli.findings import start_findings, stored_findings
+from raft_actors.addons.durable_actors.head import SERIALS
+from raft_actors.addons.durable_actors.layout import ActorKeys
+from raft_actors.addons.durable_actors.monitoring import notes
+from raft_actors.addons.durable_actors.monitoring.metrics import ACTOR_METRICS, ActorMetrics
+from raft_actors.addons.durable_actors.monitoring.notes import NotesWriter
+from raft_actors.addons.durable_actors.process import advice
+from raft_actors.addons.durable_actors.start.crashes import CrashHistory
+from raft_actors.addons.durable_actors.store import measure, time_of_day_s, unreserved
 from raft_actors.cluster import start_reports
 from raft_actors.cluster.keeper.metrics import restart_samples
 from raft_actors.cluster.start_reports import StartReport, write_report
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
-from raft_actors.kv.durable_actors import head as head_module
-from raft_actors.kv.durable_actors.admin import listing
-from raft_actors.kv.durable_actors.admin.inspection import read_with_sizes
-from raft_actors.kv.durable_actors.cli import findings as actor_findings
-from raft_actors.kv.durable_actors.cli.findings import start_findings, stored_findings
-from raft_actors.kv.durable_actors.head import SERIALS
-from raft_actors.kv.durable_actors.layout import ActorKeys
-from raft_actors.kv.durable_actors.monitoring import notes
-from raft_actors.kv.durable_actors.monitoring.metrics import ACTOR_METRICS, ActorMetrics
-from raft_actors.kv.durable_actors.monitoring.notes import NotesWriter
-from raft_actors.kv.durable_actors.process import advice
-from raft_actors.kv.durable_actors.start.crashes import CrashHistory
-from raft_actors.kv.durable_actors.store import measure, time_of_day_s, unreserved
 from raft_actors.kv.protocol import commands
 from raft_actors.network import ray_internals
 from tests.support.kv.advised import durable

@@ -25,12 +25,12 @@ import pyarrow as pa
 import pytest
 
 from raft_actors import UnknownStore, kv
+from raft_actors.addons.durable_actors.commit import committer
+from raft_actors.addons.durable_actors.layout import REPLACED_MAX, UNNAMED
+from raft_actors.addons.durable_actors.start import starting
+from raft_actors.addons.durable_actors.state.changes.fingerprints import differ, fingerprint
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv import discovery
-from raft_actors.kv.durable_actors.commit import committer
-from raft_actors.kv.durable_actors.layout import REPLACED_MAX, UNNAMED
-from raft_actors.kv.durable_actors.start import starting
-from raft_actors.kv.durable_actors.state.changes.fingerprints import differ, fingerprint
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.protocol.requests import Requests
 from tests.support import error_cases
 from tests.support.kv.durable import (

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.commit import once_hashes, remembered_calls, staging
-from raft_actors.kv.durable_actors.commit.once_hashes import ONCE_TTL_S, OPEN_S, OnceHashes
-from raft_actors.kv.durable_actors.layout import DATA
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.commit import once_hashes, remembered_calls, staging
+from raft_actors.addons.durable_actors.commit.once_hashes import ONCE_TTL_S, OPEN_S, OnceHashes
+from raft_actors.addons.durable_actors.layout import DATA
+from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.kv.testing import ManualClock
 from tests.support.kv.durable import (
     DurableRig,

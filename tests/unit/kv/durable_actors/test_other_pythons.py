@@ -13,8 +13,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.state.changes.fingerprints import differ, fingerprint
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.state.changes.fingerprints import differ, fingerprint
+from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.kv.pickling import bytecode
 from tests.support.releases import with_code
 

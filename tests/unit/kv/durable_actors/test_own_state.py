@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.layout import ActorKeys
-from raft_actors.kv.durable_actors.state.changes import fingerprints
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.layout import ActorKeys
+from raft_actors.addons.durable_actors.state.changes import fingerprints
+from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.kv.errors import DurableActorError
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("kv_store")]

@@ -37,9 +37,9 @@ import pandas as pd
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.start import holders
-from raft_actors.kv.durable_actors.state.objects import kinds
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.start import holders
+from raft_actors.addons.durable_actors.state.objects import kinds
 from tests.support.kv.durable import DurableRig, after, live, on_a_loop, settle
 from tests.support.kv.waiters import LONG_S, until
 

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 import pytest
 
 from raft_actors import analysis, kv
-from raft_actors.kv.durable_actors.monitoring.measuring import UNMEASURED
+from raft_actors.addons.durable_actors.monitoring.measuring import UNMEASURED
 from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.kv.durable import DurableRig, after, answer_lost, begin, call, full, live, on_a_loop, settle

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.layout import ENTITIES, ActorKeys
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.layout import ENTITIES, ActorKeys
+from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.kv.server.key_records import HEAD
 from tests.support.kv.waiters import LONG_S
 from tests.support.releases import RELEASES, ReleaseData

@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.collection_keys import CollectionPlan, HostId
+from raft_actors.addons.durable_actors.entities import placement
+from raft_actors.addons.durable_actors.entities.host import relocator
+from raft_actors.addons.durable_actors.entities.host.relocator import GRACE_S, MARGIN_S, Relocator
+from raft_actors.addons.durable_actors.entities.routes import HostSpec
+from raft_actors.addons.durable_actors.process import advice
 from raft_actors.cluster.nodes import RayNode
-from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId
-from raft_actors.kv.durable_actors.entities import placement
-from raft_actors.kv.durable_actors.entities.host import relocator
-from raft_actors.kv.durable_actors.entities.host.relocator import GRACE_S, MARGIN_S, Relocator
-from raft_actors.kv.durable_actors.entities.routes import HostSpec
-from raft_actors.kv.durable_actors.process import advice
 from tests.support.kv.waiters import LONG_S
 
 

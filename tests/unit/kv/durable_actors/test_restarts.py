@@ -17,13 +17,13 @@ import pytest
 import ray
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.calls import lifecycle
+from raft_actors.addons.durable_actors.layout import ActorKeys, ActorManifest
+from raft_actors.addons.durable_actors.process import ray_process
+from raft_actors.addons.durable_actors.start import cleanup, crashes, starting
+from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.errors import HeadUnreachable, UnknownStore
 from raft_actors.kv import discovery
-from raft_actors.kv.durable_actors.calls import lifecycle
-from raft_actors.kv.durable_actors.layout import ActorKeys, ActorManifest
-from raft_actors.kv.durable_actors.process import ray_process
-from raft_actors.kv.durable_actors.start import cleanup, crashes, starting
-from raft_actors.kv.durable_actors.store import unreserved
 from raft_actors.kv.testing import memory_store
 from tests.support.kv.durable import DurableRig, Exited, PlayedProcess, begin, call, die, down, live, rays_subclass
 from tests.support.kv.waiters import until

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from raft_actors import ConfigError, kv
-from raft_actors.kv.durable_actors.scheduling import mutex
+from raft_actors.addons.durable_actors.scheduling import mutex
 from tests.support.kv.durable import DurableRig, Exited, begin, call, die, down, full, live, on_a_loop, passes, waiting
 from tests.support.kv.waiters import LONG_S, until
 

@@ -18,9 +18,9 @@ import pandas as pd
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.state.objects import pandas_blocks
-from raft_actors.kv.durable_actors.state.objects.views import ViewReducer
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.state.objects import pandas_blocks
+from raft_actors.addons.durable_actors.state.objects.views import ViewReducer
+from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.kv.pickling import stored_names
 from tests.support.kv.boxes import box
 from tests.support.kv.durable import DurableRig

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raft_actors import ConfigError, kv
-from raft_actors.kv.durable_actors.calls import hints
+from raft_actors.addons.durable_actors.calls import hints
 from tests.support.kv.durable import PlayedProcess
 
 pytestmark = pytest.mark.usefixtures("rig")

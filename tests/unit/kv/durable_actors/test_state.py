@@ -28,8 +28,8 @@ import pytest
 import ray
 
 from raft_actors import ConfigError, kv
-from raft_actors.kv.durable_actors.process.interface import LocalProcess
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.addons.durable_actors.process.interface import LocalProcess
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.testing import ManualClock
 from tests.support import error_cases
 from tests.support.kv import durable_errors
@@ -457,7 +457,7 @@ def test_a_slow_dirty_check_is_logged_once_with_the_largest_attribute(
     for _ in range(10):
         tracker.set(log=list(range(100)))
     assert not caplog.text
-    monkeypatch.setattr("raft_actors.kv.durable_actors.state.changes.tracker.SLOW_S", -1)
+    monkeypatch.setattr("raft_actors.addons.durable_actors.state.changes.tracker.SLOW_S", -1)
     for _ in range(20):
         tracker.finish("a")
     assert caplog.text.count("of which log is the largest") == 1

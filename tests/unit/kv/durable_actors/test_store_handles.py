@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.process import advice
-from raft_actors.kv.durable_actors.state.changes.diffs.census import take_census
-from raft_actors.kv.durable_actors.state.changes.fingerprints import differ, fingerprint
-from raft_actors.kv.durable_actors.state.objects import reductions
-from raft_actors.kv.durable_actors.store import unreserved
-from raft_actors.kv.durable_actors.store_handles import OwnStore
+from raft_actors.addons.durable_actors.process import advice
+from raft_actors.addons.durable_actors.state.changes.diffs.census import take_census
+from raft_actors.addons.durable_actors.state.changes.fingerprints import differ, fingerprint
+from raft_actors.addons.durable_actors.state.objects import reductions
+from raft_actors.addons.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.store_handles import OwnStore
 from raft_actors.kv.testing import ManualClock, memory_store
 from tests.support.kv.waiters import LONG_S
 

@@ -17,8 +17,8 @@ from unittest import mock
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.calls import streams
-from raft_actors.kv.durable_actors.process.ray_process import RayProcess, StreamFailed
+from raft_actors.addons.durable_actors.calls import streams
+from raft_actors.addons.durable_actors.process.ray_process import RayProcess, StreamFailed
 from tests.support.kv.durable import (
     DurableRig,
     Exited,

@@ -18,15 +18,15 @@ import pytest
 import ray
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.survival.driver import ScenarioEnding
-from raft_actors.kv.durable_actors.survival.monitor import CONSTRUCTOR, CrashMonitor, CrashPoint, RunNotes
-from raft_actors.kv.durable_actors.survival.values import (
+from raft_actors.addons.durable_actors.survival.driver import ScenarioEnding
+from raft_actors.addons.durable_actors.survival.monitor import CONSTRUCTOR, CrashMonitor, CrashPoint, RunNotes
+from raft_actors.addons.durable_actors.survival.values import (
     OUTLINE_PATHS_MAX,
     changed_attributes,
     first_difference,
     outline,
 )
-from raft_actors.kv.durable_actors.survival.verdict import CrashTest, ScenarioRun, sample_points
+from raft_actors.addons.durable_actors.survival.verdict import CrashTest, ScenarioRun, sample_points
 from tests.support.kv.crash_subjects import Tracker, five_calls
 
 pytestmark = pytest.mark.quick

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.entities import routes
 from raft_actors.kv.calls import Calls
-from raft_actors.kv.durable_actors.entities import routes
 from raft_actors.kv.testing import ManualClock
 from tests.support.repository.blocks import DOCS
 

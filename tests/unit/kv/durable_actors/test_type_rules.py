@@ -27,7 +27,7 @@ import numpy as np
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.scheduling.copies import pickled_copy
+from raft_actors.addons.durable_actors.scheduling.copies import pickled_copy
 from raft_actors.kv.pickling import pickles, type_rules
 from raft_actors.kv.protocol import values
 from tests.support.kv.boxes import Sketch, box

@@ -22,12 +22,12 @@ import pytest
 from ray import ObjectRef
 
 from raft_actors import IncompatibleVersion, kv
-from raft_actors.kv.durable_actors.admin import removal
-from raft_actors.kv.durable_actors.calls.methods import WRAPPED
-from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.errors import MigrationFailed
-from raft_actors.kv.durable_actors.process import ray_objects, ray_process
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.addons.durable_actors.admin import removal
+from raft_actors.addons.durable_actors.calls.methods import WRAPPED
+from raft_actors.addons.durable_actors.commit import staging
+from raft_actors.addons.durable_actors.errors import MigrationFailed
+from raft_actors.addons.durable_actors.process import ray_objects, ray_process
+from raft_actors.addons.durable_actors.store import unreserved
 from tests.support import error_cases
 from tests.support.kv import durable_errors
 from tests.support.kv.durable import DurableRig, Exited, PlayedProcess, after, call, die, passes

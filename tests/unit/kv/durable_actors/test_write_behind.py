@@ -21,13 +21,13 @@ from unittest import mock
 import pytest
 
 from raft_actors import kv
+from raft_actors.addons.durable_actors.commit import staging
+from raft_actors.addons.durable_actors.process import probing
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, Timers
+from raft_actors.addons.durable_actors.wrapping import ray_methods
+from raft_actors.addons.durable_actors.wrapping.wrappers import instance_of
+from raft_actors.addons.durable_actors.write_behind import answering_early, deferring
 from raft_actors.kv.calls import run
-from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.process import probing
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Timers
-from raft_actors.kv.durable_actors.wrapping import ray_methods
-from raft_actors.kv.durable_actors.wrapping.wrappers import instance_of
-from raft_actors.kv.durable_actors.write_behind import answering_early, deferring
 from tests.support.kv.durable import (
     DurableRig,
     Exited,

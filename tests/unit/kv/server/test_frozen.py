@@ -11,10 +11,10 @@ import sys
 
 import pytest
 
-from raft_actors.application.frozen import Frozen, SortedKeys
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol.encoded import Rope
 from raft_actors.kv.server.machine import KVMachine
+from raft_actors.server.frozen import Frozen, SortedKeys
 from tests.support.kv.store import Store
 
 
@@ -55,7 +55,7 @@ class Table:
 @pytest.mark.parametrize("seed", range(60))
 def test_frozen_equals_a_copy_despite_random_changes(seed, block, monkeypatch):
     """Several readers at once, each at another place, while few keys are written and removed again and again."""
-    monkeypatch.setattr("raft_actors.application.frozen.BLOCK_KEYS_MAX", block)
+    monkeypatch.setattr("raft_actors.server.frozen.BLOCK_KEYS_MAX", block)
     rng, table = random.Random(seed), Table()
     names = [b"%03d" % number for number in range(rng.choice((1, 5, 40)))]
     reading = []

@@ -10,12 +10,12 @@ from collections.abc import Callable
 
 import pytest
 
-from raft_actors.application.machine import Succession
 from raft_actors.kv.errors import VersionMismatch
 from raft_actors.kv.protocol.commands import GAP, PAUSE_MS, encode_skip
 from raft_actors.kv.server.actor import KVServer
 from raft_actors.kv.server.keyspace import NUMBER_MAX
 from raft_actors.kv.server.machine import KVMachine
+from raft_actors.server.machine import Succession
 from tests.support.kv.store import Store
 
 NOW_US = 1_800_000_000_000_000

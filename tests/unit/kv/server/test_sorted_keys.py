@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.application.frozen import SortedKeys
+from raft_actors.server.frozen import SortedKeys
 
 KEYS = st.integers(0, 25).map(lambda number: b"%d" % number)  # few, so that many are removed again
 
@@ -17,7 +17,7 @@ KEYS = st.integers(0, 25).map(lambda number: b"%d" % number)  # few, so that man
 def small_blocks() -> object:
     """Blocks of 4 keys, so that a few keys cut and empty many of them."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raft_actors.application.frozen.BLOCK_KEYS_MAX", 4)
+        patch.setattr("raft_actors.server.frozen.BLOCK_KEYS_MAX", 4)
         yield
 
 

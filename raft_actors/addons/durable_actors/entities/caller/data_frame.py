@@ -18,26 +18,26 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.admin.inspection import load_attributes, plain_attributes, read_state
+from raft_actors.addons.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
+from raft_actors.addons.durable_actors.commit.bundles import open_bundles
+from raft_actors.addons.durable_actors.commit.reading import committed_paths
+from raft_actors.addons.durable_actors.entities.routes import CollectionRoute
+from raft_actors.addons.durable_actors.errors import MigrationFailed
+from raft_actors.addons.durable_actors.head import ActorHead
+from raft_actors.addons.durable_actors.layout import MANIFESTS, ActorKeys, ActorManifest
+from raft_actors.addons.durable_actors.lists import as_plain
+from raft_actors.addons.durable_actors.process.advice import LOG
+from raft_actors.addons.durable_actors.settings import DurableSettings
+from raft_actors.addons.durable_actors.start.versions import migrated
+from raft_actors.addons.durable_actors.state.changes.chunks import sizes_by_path
+from raft_actors.addons.durable_actors.store import decode_listed, read_at_one_moment, read_ranges
+from raft_actors.addons.durable_actors.wrapping.wrappers import SETTINGS
 from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.common.failures import describe
 from raft_actors.errors import NotFound, RaftActorsError
 from raft_actors.kv import MISSING, Client, register_types
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.admin.inspection import load_attributes, plain_attributes, read_state
-from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
-from raft_actors.kv.durable_actors.commit.bundles import open_bundles
-from raft_actors.kv.durable_actors.commit.reading import committed_paths
-from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
-from raft_actors.kv.durable_actors.errors import MigrationFailed
-from raft_actors.kv.durable_actors.head import ActorHead
-from raft_actors.kv.durable_actors.layout import MANIFESTS, ActorKeys, ActorManifest
-from raft_actors.kv.durable_actors.lists import as_plain
-from raft_actors.kv.durable_actors.process.advice import LOG
-from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.start.versions import migrated
-from raft_actors.kv.durable_actors.state.changes.chunks import sizes_by_path
-from raft_actors.kv.durable_actors.store import decode_listed, read_at_one_moment, read_ranges
-from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS
 from raft_actors.kv.errors import HistoryGone, ValueUnreadable
 from raft_actors.kv.types import Encoded, Versioned
 

@@ -21,34 +21,34 @@ from functools import partial
 from types import CodeType
 from typing import Any, Final
 
-from raft_actors.client.timeouts import limit_s
-from raft_actors.common.checks import DURATION, TIME_LIMIT, checked
-from raft_actors.common.signatures import signature_of
-from raft_actors.errors import ConfigError
-from raft_actors.kv.durable_actors.collection_keys import (
+from raft_actors.addons.durable_actors.collection_keys import (
     PROTOCOL,
     CollectionPlan,
     MethodKind,
     StoredParameter,
     state_prefix,
 )
-from raft_actors.kv.durable_actors.entities.caller.entity_ids import ID_BYTES_MAX, is_valid_id
-from raft_actors.kv.durable_actors.entities.caller.handles import (
+from raft_actors.addons.durable_actors.entities.caller.entity_ids import ID_BYTES_MAX, is_valid_id
+from raft_actors.addons.durable_actors.entities.caller.handles import (
     Entities,
     blocking,
     route_to,
 )
-from raft_actors.kv.durable_actors.entities.placement import checked_options
-from raft_actors.kv.durable_actors.entities.present_call import is_in_a_host
-from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
-from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, random_name
-from raft_actors.kv.durable_actors.process.advice import LOG, warn_once
-from raft_actors.kv.durable_actors.process.ray_process import is_actor_factory
-from raft_actors.kv.durable_actors.settings import DurableSettings, Method
-from raft_actors.kv.durable_actors.state.changes.fingerprints import fingerprint
-from raft_actors.kv.durable_actors.store import reject_in_crash_test
-from raft_actors.kv.durable_actors.wrapping.wrappers import FORWARDS, SETTINGS, is_async_class, methods_of
+from raft_actors.addons.durable_actors.entities.placement import checked_options
+from raft_actors.addons.durable_actors.entities.present_call import is_in_a_host
+from raft_actors.addons.durable_actors.entities.routes import CollectionRoute, HostSpec
+from raft_actors.addons.durable_actors.errors import DurableActorError
+from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, random_name
+from raft_actors.addons.durable_actors.process.advice import LOG, warn_once
+from raft_actors.addons.durable_actors.process.ray_process import is_actor_factory
+from raft_actors.addons.durable_actors.settings import DurableSettings, Method
+from raft_actors.addons.durable_actors.state.changes.fingerprints import fingerprint
+from raft_actors.addons.durable_actors.store import reject_in_crash_test
+from raft_actors.addons.durable_actors.wrapping.wrappers import FORWARDS, SETTINGS, is_async_class, methods_of
+from raft_actors.client.timeouts import limit_s
+from raft_actors.common.checks import DURATION, TIME_LIMIT, checked
+from raft_actors.common.signatures import signature_of
+from raft_actors.errors import ConfigError
 from raft_actors.network import ray_internals
 
 _KNOWN_DEPLOYMENTS: Final = weakref.WeakKeyDictionary[type, dict[str, str]]()

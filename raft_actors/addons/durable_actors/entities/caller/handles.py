@@ -22,31 +22,31 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
+from raft_actors.addons.durable_actors.collection_keys import PROTOCOL, state_prefix
+from raft_actors.addons.durable_actors.commit.live import live_object_of
+from raft_actors.addons.durable_actors.entities.caller.entity_ids import checked_id
+from raft_actors.addons.durable_actors.entities.caller.in_memory import MemoryRoute
+from raft_actors.addons.durable_actors.entities.caller.mapping import Column, MapCall
+from raft_actors.addons.durable_actors.entities.caller.ray_route import RayRoute
+from raft_actors.addons.durable_actors.entities.deletion import delete_from_outside, is_unused
+from raft_actors.addons.durable_actors.entities.host.entity_object import EntityObject
+from raft_actors.addons.durable_actors.entities.host.host import host_of_this_thread
+from raft_actors.addons.durable_actors.entities.routes import CollectionRoute, no_method
+from raft_actors.addons.durable_actors.errors import DurableActorError
+from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, messages_prefix
+from raft_actors.addons.durable_actors.messages.addresses import Addressed
+from raft_actors.addons.durable_actors.messages.backlog import wait_until_none_is_due
+from raft_actors.addons.durable_actors.scheduling.arguments import Arguments
+from raft_actors.addons.durable_actors.scheduling.scheduler import running_object
+from raft_actors.addons.durable_actors.scheduling.waiting import is_on_event_loop, submit_once
+from raft_actors.addons.durable_actors.store import loop_waiter_of, run, scope_of_name, thread_waiter_of
+from raft_actors.addons.durable_actors.store_handles import CollectionHandle
+from raft_actors.addons.durable_actors.stored_names import note_old_handle
 from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import checked, number
 from raft_actors.common.clock import TimeLimit
 from raft_actors.errors import IncompatibleVersion, RaftActorsError, Timeout
 from raft_actors.kv import Client
-from raft_actors.kv.durable_actors.collection_keys import PROTOCOL, state_prefix
-from raft_actors.kv.durable_actors.commit.live import live_object_of
-from raft_actors.kv.durable_actors.entities.caller.entity_ids import checked_id
-from raft_actors.kv.durable_actors.entities.caller.in_memory import MemoryRoute
-from raft_actors.kv.durable_actors.entities.caller.mapping import Column, MapCall
-from raft_actors.kv.durable_actors.entities.caller.ray_route import RayRoute
-from raft_actors.kv.durable_actors.entities.deletion import delete_from_outside, is_unused
-from raft_actors.kv.durable_actors.entities.host.entity_object import EntityObject
-from raft_actors.kv.durable_actors.entities.host.host import host_of_this_thread
-from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, no_method
-from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, messages_prefix
-from raft_actors.kv.durable_actors.messages.addresses import Addressed
-from raft_actors.kv.durable_actors.messages.backlog import wait_until_none_is_due
-from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
-from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
-from raft_actors.kv.durable_actors.scheduling.waiting import is_on_event_loop, submit_once
-from raft_actors.kv.durable_actors.store import loop_waiter_of, run, scope_of_name, thread_waiter_of
-from raft_actors.kv.durable_actors.store_handles import CollectionHandle
-from raft_actors.kv.durable_actors.stored_names import note_old_handle
 from raft_actors.kv.errors import InvalidArgument, UseAio
 from raft_actors.network.actors import connection
 from raft_actors.network.names import shell_command
@@ -333,7 +333,7 @@ class Entities(CollectionHandle):
             ImportError: pandas is not installed.
             InvalidArgument: A name is no str.
         """
-        from raft_actors.kv.durable_actors.entities.caller.data_frame import read_frame  # noqa: PLC0415 - pandas is optional
+        from raft_actors.addons.durable_actors.entities.caller.data_frame import read_frame  # noqa: PLC0415 - pandas is optional
 
         if not all(isinstance(name, str) for name in attributes):
             raise InvalidArgument(f'{attributes!r:.80} must be names of attributes, as in to_frame("tokens", "plan")')

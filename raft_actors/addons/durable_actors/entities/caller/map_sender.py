@@ -26,15 +26,13 @@ from inspect import Parameter, Signature
 from itertools import chain
 from typing import Any, Final, cast
 
-from raft_actors.common.signatures import annotation_advice
-from raft_actors.errors import IncompatibleVersion
-from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, StoredParameter
-from raft_actors.kv.durable_actors.commit.owner import OUTAGES
-from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope, HostHandle
-from raft_actors.kv.durable_actors.entities.order import CallReference
-from raft_actors.kv.durable_actors.entities.present_call import present_callers
-from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, calling_entity
-from raft_actors.kv.durable_actors.entities.rows import (
+from raft_actors.addons.durable_actors.collection_keys import CollectionPlan, StoredParameter
+from raft_actors.addons.durable_actors.commit.owner import OUTAGES
+from raft_actors.addons.durable_actors.entities.envelopes import CallEnvelope, HostHandle
+from raft_actors.addons.durable_actors.entities.order import CallReference
+from raft_actors.addons.durable_actors.entities.present_call import present_callers
+from raft_actors.addons.durable_actors.entities.routes import CollectionRoute, calling_entity
+from raft_actors.addons.durable_actors.entities.rows import (
     PackedRow,
     RowFailure,
     RowOutcome,
@@ -44,8 +42,10 @@ from raft_actors.kv.durable_actors.entities.rows import (
     packed_bytes,
     unpack,
 )
-from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.store import time_of_day_ms
+from raft_actors.addons.durable_actors.errors import DurableActorError
+from raft_actors.addons.durable_actors.store import time_of_day_ms
+from raft_actors.common.signatures import annotation_advice
+from raft_actors.errors import IncompatibleVersion
 from raft_actors.kv.errors import InvalidArgument
 
 OPEN_PIECES_MAX: Final = 4

@@ -15,19 +15,19 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Protocol, TypeAlias
 
+from raft_actors.addons.durable_actors.collection_keys import state_prefix
+from raft_actors.addons.durable_actors.commit.live import live_object_of
+from raft_actors.addons.durable_actors.entities.caller.entity_ids import checked_ids
+from raft_actors.addons.durable_actors.entities.caller.in_memory import LocalAnswer
+from raft_actors.addons.durable_actors.entities.caller.map_sender import MapSender
+from raft_actors.addons.durable_actors.entities.routes import CollectionRoute
+from raft_actors.addons.durable_actors.errors import MapFailed
+from raft_actors.addons.durable_actors.scheduling.scheduler import running_object
+from raft_actors.addons.durable_actors.scheduling.waiting import submit_once
+from raft_actors.addons.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.addons.durable_actors.store import Late, Waiter, is_same_store
 from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.errors import RaftActorsError, Timeout
-from raft_actors.kv.durable_actors.collection_keys import state_prefix
-from raft_actors.kv.durable_actors.commit.live import live_object_of
-from raft_actors.kv.durable_actors.entities.caller.entity_ids import checked_ids
-from raft_actors.kv.durable_actors.entities.caller.in_memory import LocalAnswer
-from raft_actors.kv.durable_actors.entities.caller.map_sender import MapSender
-from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
-from raft_actors.kv.durable_actors.errors import MapFailed
-from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
-from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
-from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
-from raft_actors.kv.durable_actors.store import Late, Waiter, is_same_store
 from raft_actors.kv.errors import InvalidArgument
 
 

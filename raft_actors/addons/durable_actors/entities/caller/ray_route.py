@@ -22,13 +22,11 @@ from typing import Any, Final
 import ray
 from ray.exceptions import RayError
 
-from raft_actors.common.process import repeating
-from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId, hosts_in
-from raft_actors.kv.durable_actors.entities.envelopes import HostHandle
-from raft_actors.kv.durable_actors.entities.host.host_actor import HostActor, HostSetup
-from raft_actors.kv.durable_actors.entities.order import CallReference
-from raft_actors.kv.durable_actors.entities.placement import (
+from raft_actors.addons.durable_actors.collection_keys import CollectionPlan, HostId, hosts_in
+from raft_actors.addons.durable_actors.entities.envelopes import HostHandle
+from raft_actors.addons.durable_actors.entities.host.host_actor import HostActor, HostSetup
+from raft_actors.addons.durable_actors.entities.order import CallReference
+from raft_actors.addons.durable_actors.entities.placement import (
     missing_resources,
     needs_in_words,
     node_of,
@@ -36,13 +34,15 @@ from raft_actors.kv.durable_actors.entities.placement import (
     required_resources,
     waits_for_process,
 )
-from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
-from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.process import actor_internals, package_files
-from raft_actors.kv.durable_actors.process.advice import LOG
-from raft_actors.kv.durable_actors.process.class_pickle import pickled_class
-from raft_actors.kv.durable_actors.process.ray_process import find_actor
-from raft_actors.kv.durable_actors.store import scope_of
+from raft_actors.addons.durable_actors.entities.routes import CollectionRoute, HostSpec
+from raft_actors.addons.durable_actors.errors import DurableActorError
+from raft_actors.addons.durable_actors.process import actor_internals, package_files
+from raft_actors.addons.durable_actors.process.advice import LOG
+from raft_actors.addons.durable_actors.process.class_pickle import pickled_class
+from raft_actors.addons.durable_actors.process.ray_process import find_actor
+from raft_actors.addons.durable_actors.store import scope_of
+from raft_actors.common.process import repeating
+from raft_actors.errors import RaftActorsError
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.head import ask_head

@@ -24,24 +24,24 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final
 
-from raft_actors.kv.durable_actors.calls.instance import DurableInstance
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
-from raft_actors.kv.durable_actors.entities.host.call_hooks import EntityCallHooks
-from raft_actors.kv.durable_actors.entities.host.context import Cause, EntityContext
-from raft_actors.kv.durable_actors.entities.host.deactivation import Deactivations
-from raft_actors.kv.durable_actors.entities.host.entity_object import EntityObject
-from raft_actors.kv.durable_actors.entities.host.entity_succession import EntitySuccession
-from raft_actors.kv.durable_actors.entities.host.shared_services import SharedServices
-from raft_actors.kv.durable_actors.entities.host.thread_jobs import Parking, ThreadJob
-from raft_actors.kv.durable_actors.entities.present_call import EntityCall
-from raft_actors.kv.durable_actors.messages.delivery import deliver
-from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
-from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
-from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Suspending, Timers
-from raft_actors.kv.durable_actors.settings import DurableSettings, Method
-from raft_actors.kv.durable_actors.start.starting import Construction
-from raft_actors.kv.durable_actors.state.objects.references import SavedReference
+from raft_actors.addons.durable_actors.calls.instance import DurableInstance
+from raft_actors.addons.durable_actors.commit.owner import CurrentInstance
+from raft_actors.addons.durable_actors.entities.host.call_hooks import EntityCallHooks
+from raft_actors.addons.durable_actors.entities.host.context import Cause, EntityContext
+from raft_actors.addons.durable_actors.entities.host.deactivation import Deactivations
+from raft_actors.addons.durable_actors.entities.host.entity_object import EntityObject
+from raft_actors.addons.durable_actors.entities.host.entity_succession import EntitySuccession
+from raft_actors.addons.durable_actors.entities.host.shared_services import SharedServices
+from raft_actors.addons.durable_actors.entities.host.thread_jobs import Parking, ThreadJob
+from raft_actors.addons.durable_actors.entities.present_call import EntityCall
+from raft_actors.addons.durable_actors.messages.delivery import deliver
+from raft_actors.addons.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
+from raft_actors.addons.durable_actors.scheduling.arguments import Arguments
+from raft_actors.addons.durable_actors.scheduling.endings import BodyEnding
+from raft_actors.addons.durable_actors.scheduling.waiting import CallWaiter, Suspending, Timers
+from raft_actors.addons.durable_actors.settings import DurableSettings, Method
+from raft_actors.addons.durable_actors.start.starting import Construction
+from raft_actors.addons.durable_actors.state.objects.references import SavedReference
 
 
 class ActivationState(Enum):

@@ -27,30 +27,30 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
-from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, state_prefix
-from raft_actors.kv.durable_actors.entities.host.activation import (
+from raft_actors.addons.durable_actors.collection_keys import CollectionPlan, state_prefix
+from raft_actors.addons.durable_actors.entities.host.activation import (
     Activation,
     ActivationState,
     Deactivated,
     OpenCall,
 )
-from raft_actors.kv.durable_actors.entities.host.class_mismatch import find_class_mismatch
-from raft_actors.kv.durable_actors.entities.host.context import Cause
-from raft_actors.kv.durable_actors.entities.host.deactivation import Deactivations
-from raft_actors.kv.durable_actors.entities.host.shared_services import SharedServices
-from raft_actors.kv.durable_actors.entities.host.stream_items import items_from_threads, items_on_the_loop
-from raft_actors.kv.durable_actors.entities.host.suspects import EntitySuspects
-from raft_actors.kv.durable_actors.entities.host.thread_jobs import ThreadJob
-from raft_actors.kv.durable_actors.entities.present_call import PRESENT_CALL, EntityCall
-from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
-from raft_actors.kv.durable_actors.process.advice import warn_of_event
-from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
-from raft_actors.kv.durable_actors.scheduling.call_errors import interrupted_stream
-from raft_actors.kv.durable_actors.settings import Method
-from raft_actors.kv.durable_actors.start.starting import Construction
-from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS, methods_of
+from raft_actors.addons.durable_actors.entities.host.class_mismatch import find_class_mismatch
+from raft_actors.addons.durable_actors.entities.host.context import Cause
+from raft_actors.addons.durable_actors.entities.host.deactivation import Deactivations
+from raft_actors.addons.durable_actors.entities.host.shared_services import SharedServices
+from raft_actors.addons.durable_actors.entities.host.stream_items import items_from_threads, items_on_the_loop
+from raft_actors.addons.durable_actors.entities.host.suspects import EntitySuspects
+from raft_actors.addons.durable_actors.entities.host.thread_jobs import ThreadJob
+from raft_actors.addons.durable_actors.entities.present_call import PRESENT_CALL, EntityCall
+from raft_actors.addons.durable_actors.errors import DurableActorError
+from raft_actors.addons.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
+from raft_actors.addons.durable_actors.process.advice import warn_of_event
+from raft_actors.addons.durable_actors.process.interface import Process
+from raft_actors.addons.durable_actors.scheduling.arguments import Arguments
+from raft_actors.addons.durable_actors.scheduling.call_errors import interrupted_stream
+from raft_actors.addons.durable_actors.settings import Method
+from raft_actors.addons.durable_actors.start.starting import Construction
+from raft_actors.addons.durable_actors.wrapping.wrappers import SETTINGS, methods_of
 from raft_actors.kv.errors import InvalidArgument
 
 Release: TypeAlias = Literal["moved", "send", "wait"]

@@ -24,17 +24,17 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
+from raft_actors.addons.durable_actors.commit.committer import Committer
+from raft_actors.addons.durable_actors.commit.remembered_calls import inline_result_bytes
+from raft_actors.addons.durable_actors.commit.staging import in_batches
+from raft_actors.addons.durable_actors.entities.host.expiring_calls import result_stem
+from raft_actors.addons.durable_actors.entities.present_call import SeparateResult
+from raft_actors.addons.durable_actors.entities.task_ids import RECORD_TTL_S
+from raft_actors.addons.durable_actors.scheduling.pool import WorkerPool
+from raft_actors.addons.durable_actors.store import EncodedCommit, timeout_of
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv import MISSING, Client
-from raft_actors.kv.durable_actors.commit.committer import Committer
-from raft_actors.kv.durable_actors.commit.remembered_calls import inline_result_bytes
-from raft_actors.kv.durable_actors.commit.staging import in_batches
-from raft_actors.kv.durable_actors.entities.host.expiring_calls import result_stem
-from raft_actors.kv.durable_actors.entities.present_call import SeparateResult
-from raft_actors.kv.durable_actors.entities.task_ids import RECORD_TTL_S
-from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
-from raft_actors.kv.durable_actors.store import EncodedCommit, timeout_of
 from raft_actors.kv.errors import StoreFull
 
 ANSWERED_S: Final = 60.0

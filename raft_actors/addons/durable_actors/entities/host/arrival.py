@@ -10,13 +10,13 @@ import contextlib
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
-from raft_actors.kv.durable_actors.entities.host.activation import Deactivated
-from raft_actors.kv.durable_actors.entities.host.activations import ReleaseRequest
-from raft_actors.kv.durable_actors.entities.host.context import Cause
-from raft_actors.kv.durable_actors.entities.present_call import EntityCall
-from raft_actors.kv.durable_actors.errors import Interrupted
-from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments
+from raft_actors.addons.durable_actors.entities.envelopes import CallEnvelope
+from raft_actors.addons.durable_actors.entities.host.activation import Deactivated
+from raft_actors.addons.durable_actors.entities.host.activations import ReleaseRequest
+from raft_actors.addons.durable_actors.entities.host.context import Cause
+from raft_actors.addons.durable_actors.entities.present_call import EntityCall
+from raft_actors.addons.durable_actors.errors import Interrupted
+from raft_actors.addons.durable_actors.scheduling.arguments import Arguments, copy_arguments
 
 
 class _Deactivation(NamedTuple):

@@ -21,23 +21,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from raft_actors.addons.durable_actors.calls.decision import RecordLoss
+from raft_actors.addons.durable_actors.calls.hooks import CallHooks
+from raft_actors.addons.durable_actors.calls.instance import DurableInstance
+from raft_actors.addons.durable_actors.calls.lifecycle import note_unknown_outcome
+from raft_actors.addons.durable_actors.commit.checkpoint import StateCheckpoint
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.entities.host.answered_results import find_separate_result
+from raft_actors.addons.durable_actors.entities.host.entity_object import EntityObject
+from raft_actors.addons.durable_actors.entities.host.entity_succession import EntitySuccession
+from raft_actors.addons.durable_actors.entities.host.thread_jobs import Parking, park
+from raft_actors.addons.durable_actors.entities.present_call import EntityCall
+from raft_actors.addons.durable_actors.process.interface import Process
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.scheduling.endings import BodyEnding
+from raft_actors.addons.durable_actors.scheduling.waiting import CallWaiter
+from raft_actors.addons.durable_actors.settings import Method
 from raft_actors.errors import OperationError
-from raft_actors.kv.durable_actors.calls.decision import RecordLoss
-from raft_actors.kv.durable_actors.calls.hooks import CallHooks
-from raft_actors.kv.durable_actors.calls.instance import DurableInstance
-from raft_actors.kv.durable_actors.calls.lifecycle import note_unknown_outcome
-from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.entities.host.answered_results import find_separate_result
-from raft_actors.kv.durable_actors.entities.host.entity_object import EntityObject
-from raft_actors.kv.durable_actors.entities.host.entity_succession import EntitySuccession
-from raft_actors.kv.durable_actors.entities.host.thread_jobs import Parking, park
-from raft_actors.kv.durable_actors.entities.present_call import EntityCall
-from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
-from raft_actors.kv.durable_actors.settings import Method
 
 
 @dataclass

@@ -6,9 +6,9 @@ which imports the edited module. That host then rejects all calls (activations.p
 
 from __future__ import annotations
 
-from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
-from raft_actors.kv.durable_actors.store import is_same_store
-from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS
+from raft_actors.addons.durable_actors.collection_keys import CollectionPlan
+from raft_actors.addons.durable_actors.store import is_same_store
+from raft_actors.addons.durable_actors.wrapping.wrappers import SETTINGS
 
 
 def find_class_mismatch(cls: type, store: str, plan: CollectionPlan) -> str | None:

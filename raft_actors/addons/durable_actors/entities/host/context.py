@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from raft_actors.kv.durable_actors.process.interface import LocalProcess
+from raft_actors.addons.durable_actors.process.interface import LocalProcess
 
 
 class Cause(Enum):

@@ -29,12 +29,12 @@ from collections.abc import Awaitable, Callable
 from contextvars import Context
 from typing import Any, Final
 
+from raft_actors.addons.durable_actors.calls.methods import reject_methods
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.entities.present_call import NO_CALL, PRESENT_CALL
+from raft_actors.addons.durable_actors.process.advice import log_error
+from raft_actors.addons.durable_actors.scheduling.waiting import CallWaiter, Latch, Suspending
 from raft_actors.client.timeouts import finite_s
-from raft_actors.kv.durable_actors.calls.methods import reject_methods
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.entities.present_call import NO_CALL, PRESENT_CALL
-from raft_actors.kv.durable_actors.process.advice import log_error
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, Suspending
 
 HOOK: Final = "__ray_shutdown__"
 UNWIND_S: Final = 1.0

@@ -22,20 +22,20 @@ from __future__ import annotations
 import threading
 from collections.abc import Mapping
 
-from raft_actors.kv.durable_actors.calls import nested
-from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.outgoing import Outgoing
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
-from raft_actors.kv.durable_actors.entities.deletion import delete_from_within
-from raft_actors.kv.durable_actors.entities.host.context import Cause, EntityContext
-from raft_actors.kv.durable_actors.entities.host.deactivation import Deactivations
-from raft_actors.kv.durable_actors.errors import Interrupted
-from raft_actors.kv.durable_actors.records import RecordedEnding
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Latch, Timers
-from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.store import run
+from raft_actors.addons.durable_actors.calls import nested
+from raft_actors.addons.durable_actors.commit.checkpoint import StateCheckpoint
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.commit.outgoing import Outgoing
+from raft_actors.addons.durable_actors.commit.owner import CurrentInstance
+from raft_actors.addons.durable_actors.entities.deletion import delete_from_within
+from raft_actors.addons.durable_actors.entities.host.context import Cause, EntityContext
+from raft_actors.addons.durable_actors.entities.host.deactivation import Deactivations
+from raft_actors.addons.durable_actors.errors import Interrupted
+from raft_actors.addons.durable_actors.records import RecordedEnding
+from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, Latch, Timers
+from raft_actors.addons.durable_actors.settings import DurableSettings
+from raft_actors.addons.durable_actors.store import run
 from raft_actors.kv.errors import InvalidArgument
 
 

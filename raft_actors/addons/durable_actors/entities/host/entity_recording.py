@@ -5,8 +5,8 @@ In a *recorded run*, processes send rows about their calls and events to an acto
 
 from __future__ import annotations
 
-from raft_actors.kv.durable_actors.monitoring.measuring import RUN, ActorMeter, CallMeasurement
-from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
+from raft_actors.addons.durable_actors.monitoring.measuring import RUN, ActorMeter, CallMeasurement
+from raft_actors.addons.durable_actors.monitoring.recording import ActorRecording
 from raft_actors.recording.schema import ACTIVATION
 
 

@@ -16,23 +16,23 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from raft_actors.addons.durable_actors.calls.decision import may_have_run
+from raft_actors.addons.durable_actors.commit.live import LiveObject
+from raft_actors.addons.durable_actors.commit.outgoing import Outgoing
+from raft_actors.addons.durable_actors.commit.owner import CurrentInstance
+from raft_actors.addons.durable_actors.entities.host.context import Cause, EntityContext
+from raft_actors.addons.durable_actors.entities.host.expiring_calls import ExpiringCalls
+from raft_actors.addons.durable_actors.entities.host.shared_services import SharedServices
+from raft_actors.addons.durable_actors.entities.present_call import NO_CALL
+from raft_actors.addons.durable_actors.errors import ActorReplaced, KeyChanged
+from raft_actors.addons.durable_actors.head import ActorHead
+from raft_actors.addons.durable_actors.layout import ActorManifest
+from raft_actors.addons.durable_actors.messages.dispatcher import is_waiting
+from raft_actors.addons.durable_actors.messages.init_messages import prepare_messages
+from raft_actors.addons.durable_actors.process.advice import WARNINGS_MAX, warn_of_event
+from raft_actors.addons.durable_actors.start.loading import StoredState
+from raft_actors.addons.durable_actors.start.succession import StateSuccession
 from raft_actors.kv import MISSING
-from raft_actors.kv.durable_actors.calls.decision import may_have_run
-from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.outgoing import Outgoing
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
-from raft_actors.kv.durable_actors.entities.host.context import Cause, EntityContext
-from raft_actors.kv.durable_actors.entities.host.expiring_calls import ExpiringCalls
-from raft_actors.kv.durable_actors.entities.host.shared_services import SharedServices
-from raft_actors.kv.durable_actors.entities.present_call import NO_CALL
-from raft_actors.kv.durable_actors.errors import ActorReplaced, KeyChanged
-from raft_actors.kv.durable_actors.head import ActorHead
-from raft_actors.kv.durable_actors.layout import ActorManifest
-from raft_actors.kv.durable_actors.messages.dispatcher import is_waiting
-from raft_actors.kv.durable_actors.messages.init_messages import prepare_messages
-from raft_actors.kv.durable_actors.process.advice import WARNINGS_MAX, warn_of_event
-from raft_actors.kv.durable_actors.start.loading import StoredState
-from raft_actors.kv.durable_actors.start.succession import StateSuccession
 
 
 class EntitySuccession(StateSuccession):

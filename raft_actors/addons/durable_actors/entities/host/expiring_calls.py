@@ -39,14 +39,14 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
+from raft_actors.addons.durable_actors.commit.large_calls import hash_of, hashes_in
+from raft_actors.addons.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
+from raft_actors.addons.durable_actors.entities.task_ids import RECORD_TTL_S, is_short_id, short_id, task_hash
+from raft_actors.addons.durable_actors.layout import DELETED, RESULTS
+from raft_actors.addons.durable_actors.records import CallsRecord, RecordedEnding
+from raft_actors.addons.durable_actors.settings import DurableSettings
+from raft_actors.addons.durable_actors.store import Expiring
 from raft_actors.kv import MISSING
-from raft_actors.kv.durable_actors.commit.large_calls import hash_of, hashes_in
-from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
-from raft_actors.kv.durable_actors.entities.task_ids import RECORD_TTL_S, is_short_id, short_id, task_hash
-from raft_actors.kv.durable_actors.layout import DELETED, RESULTS
-from raft_actors.kv.durable_actors.records import CallsRecord, RecordedEnding
-from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.store import Expiring
 
 CLOCK_SKEW_S: Final = 60.0
 """The most seconds by which a caller's clock may be ahead of a host's."""

@@ -30,14 +30,14 @@ import time
 from collections import deque
 from typing import Final
 
+from raft_actors.addons.durable_actors.commit.committer import Committer, SmallCommit
+from raft_actors.addons.durable_actors.commit.gathering import Gathering
+from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE
+from raft_actors.addons.durable_actors.scheduling.pool import WorkerPool
+from raft_actors.addons.durable_actors.scheduling.waiting import Latch, open_all
+from raft_actors.addons.durable_actors.store import EncodedCommit
 from raft_actors.errors import OperationError, RaftActorsError, ServiceUnavailable
 from raft_actors.kv import Client
-from raft_actors.kv.durable_actors.commit.committer import Committer, SmallCommit
-from raft_actors.kv.durable_actors.commit.gathering import Gathering
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE
-from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
-from raft_actors.kv.durable_actors.scheduling.waiting import Latch, open_all
-from raft_actors.kv.durable_actors.store import EncodedCommit
 
 GROUP_BYTES_MAX: Final = 1024 * 1024
 GATHERED_MAX: Final = 64

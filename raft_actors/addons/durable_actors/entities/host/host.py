@@ -44,31 +44,31 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
+from raft_actors.addons.durable_actors.collection_keys import CollectionPlan, HostId, state_prefix
+from raft_actors.addons.durable_actors.entities.envelopes import CallEnvelope, HostHandle
+from raft_actors.addons.durable_actors.entities.host.activation import Deactivated
+from raft_actors.addons.durable_actors.entities.host.activations import Activations, Release, ReleaseRequest
+from raft_actors.addons.durable_actors.entities.host.arrival import Arrival
+from raft_actors.addons.durable_actors.entities.host.context import Cause
+from raft_actors.addons.durable_actors.entities.host.entity_object import DeletionPending
+from raft_actors.addons.durable_actors.entities.host.plan_reader import PLAN_TIMEOUT_S, PlanReader
+from raft_actors.addons.durable_actors.entities.host.reporting import HostReporter
+from raft_actors.addons.durable_actors.entities.host.row_group import outcomes_of, run_rows
+from raft_actors.addons.durable_actors.entities.order import CallReference, EarlierCalls
+from raft_actors.addons.durable_actors.entities.present_call import EntityCall, SeparateResult
+from raft_actors.addons.durable_actors.entities.rows import RowOutcome
+from raft_actors.addons.durable_actors.errors import DurableActorError
+from raft_actors.addons.durable_actors.layout import messages_prefix
+from raft_actors.addons.durable_actors.messages.dispatcher import Dispatcher, is_waiting
+from raft_actors.addons.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
+from raft_actors.addons.durable_actors.messages.stored import target_of_message
+from raft_actors.addons.durable_actors.process.advice import LOG, log_error, logging_errors, warn_once
+from raft_actors.addons.durable_actors.process.interface import Process
+from raft_actors.addons.durable_actors.scheduling.arguments import Arguments
+from raft_actors.addons.durable_actors.scheduling.waiting import Latch, Suspending
 from raft_actors.client.timeouts import finite_s
 from raft_actors.common.process import trim_memory
 from raft_actors.errors import HeadUnreachable
-from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId, state_prefix
-from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope, HostHandle
-from raft_actors.kv.durable_actors.entities.host.activation import Deactivated
-from raft_actors.kv.durable_actors.entities.host.activations import Activations, Release, ReleaseRequest
-from raft_actors.kv.durable_actors.entities.host.arrival import Arrival
-from raft_actors.kv.durable_actors.entities.host.context import Cause
-from raft_actors.kv.durable_actors.entities.host.entity_object import DeletionPending
-from raft_actors.kv.durable_actors.entities.host.plan_reader import PLAN_TIMEOUT_S, PlanReader
-from raft_actors.kv.durable_actors.entities.host.reporting import HostReporter
-from raft_actors.kv.durable_actors.entities.host.row_group import outcomes_of, run_rows
-from raft_actors.kv.durable_actors.entities.order import CallReference, EarlierCalls
-from raft_actors.kv.durable_actors.entities.present_call import EntityCall, SeparateResult
-from raft_actors.kv.durable_actors.entities.rows import RowOutcome
-from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.layout import messages_prefix
-from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher, is_waiting
-from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
-from raft_actors.kv.durable_actors.messages.stored import target_of_message
-from raft_actors.kv.durable_actors.process.advice import LOG, log_error, logging_errors, warn_once
-from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
-from raft_actors.kv.durable_actors.scheduling.waiting import Latch, Suspending
 from raft_actors.recording.schema import HOST_START, HOST_STOP
 
 TRIM_AFTER_CALLS: Final = 256

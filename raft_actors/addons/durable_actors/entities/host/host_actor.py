@@ -23,17 +23,17 @@ from typing import ClassVar, Final, NamedTuple
 import ray
 from ray import cloudpickle
 
+from raft_actors.addons.durable_actors.collection_keys import CollectionPlan, HostId
+from raft_actors.addons.durable_actors.entities.envelopes import HostHandle
+from raft_actors.addons.durable_actors.entities.host.host import TICK_S, Host
+from raft_actors.addons.durable_actors.entities.host.relocator import MARGIN_S, Relocator
+from raft_actors.addons.durable_actors.entities.order import CallReference
+from raft_actors.addons.durable_actors.entities.placement import required_resources, waits_for_process
+from raft_actors.addons.durable_actors.entities.present_call import IS_HOST_PROCESS
+from raft_actors.addons.durable_actors.entities.routes import TRUSTED_S, CollectionRoute, HostSpec
+from raft_actors.addons.durable_actors.process.ray_process import RayProcess
 from raft_actors.cluster.nodes import draining_nodes
 from raft_actors.common.process import start_daemon
-from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId
-from raft_actors.kv.durable_actors.entities.envelopes import HostHandle
-from raft_actors.kv.durable_actors.entities.host.host import TICK_S, Host
-from raft_actors.kv.durable_actors.entities.host.relocator import MARGIN_S, Relocator
-from raft_actors.kv.durable_actors.entities.order import CallReference
-from raft_actors.kv.durable_actors.entities.placement import required_resources, waits_for_process
-from raft_actors.kv.durable_actors.entities.present_call import IS_HOST_PROCESS
-from raft_actors.kv.durable_actors.entities.routes import TRUSTED_S, CollectionRoute, HostSpec
-from raft_actors.kv.durable_actors.process.ray_process import RayProcess
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import head_timeout, runtime_context, this_node_id
 
@@ -160,7 +160,7 @@ def forbid_exit_actor() -> None:
 
 def _reject_exit() -> None:
     """The new code of `exit_actor`. Runs with the globals of Ray's module, so it has to import the error itself."""
-    from raft_actors.kv.durable_actors.errors import DurableActorError  # noqa: PLC0415
+    from raft_actors.addons.durable_actors.errors import DurableActorError  # noqa: PLC0415
 
     raise DurableActorError(
         "an entity cannot call exit_actor, because it shares its process: return or raise an Exception instead, and "

@@ -23,9 +23,9 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from raft_actors.addons.durable_actors.collection_keys import PLANS, CollectionPlan
+from raft_actors.addons.durable_actors.entities.host.shared_services import SharedServices
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan
-from raft_actors.kv.durable_actors.entities.host.shared_services import SharedServices
 
 PLAN_TIMEOUT_S: Final = 2.0
 

@@ -21,25 +21,25 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
-from raft_actors.common.process import start_daemon
-from raft_actors.kv import Client, value_of
-from raft_actors.kv.durable_actors.collection_keys import (
+from raft_actors.addons.durable_actors.collection_keys import (
     PLANS,
     CollectionPlan,
     HostStatus,
     state_prefix,
     status_prefix,
 )
-from raft_actors.kv.durable_actors.entities.host.activations import Activations
-from raft_actors.kv.durable_actors.layout import ENTITIES, MANIFESTS, ActorNotes
-from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher
-from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics, are_served
-from raft_actors.kv.durable_actors.monitoring.monitor import PERIOD_S
-from raft_actors.kv.durable_actors.monitoring.notes import latest_warnings
-from raft_actors.kv.durable_actors.monitoring.recording import WAIT_S_MAX
-from raft_actors.kv.durable_actors.process.advice import logging_errors
-from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.store import RemoteRecorder, recorder_of
+from raft_actors.addons.durable_actors.entities.host.activations import Activations
+from raft_actors.addons.durable_actors.layout import ENTITIES, MANIFESTS, ActorNotes
+from raft_actors.addons.durable_actors.messages.dispatcher import Dispatcher
+from raft_actors.addons.durable_actors.monitoring.metrics import ActorMetrics, are_served
+from raft_actors.addons.durable_actors.monitoring.monitor import PERIOD_S
+from raft_actors.addons.durable_actors.monitoring.notes import latest_warnings
+from raft_actors.addons.durable_actors.monitoring.recording import WAIT_S_MAX
+from raft_actors.addons.durable_actors.process.advice import logging_errors
+from raft_actors.addons.durable_actors.process.interface import Process
+from raft_actors.addons.durable_actors.store import RemoteRecorder, recorder_of
+from raft_actors.common.process import start_daemon
+from raft_actors.kv import Client, value_of
 
 CHECK_EVERY_S: Final = 1.0
 OVERLOADED_ABOVE: Final = 1000

@@ -26,16 +26,15 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
-from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors.calls import nested
-from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE
-from raft_actors.kv.durable_actors.calls.progress import ObjectDiscarded
-from raft_actors.kv.durable_actors.commit.live import live_object_of
-from raft_actors.kv.durable_actors.entities.host.activation import Deactivated
-from raft_actors.kv.durable_actors.entities.host.activations import Activations
-from raft_actors.kv.durable_actors.entities.host.entity_object import EntityObject
-from raft_actors.kv.durable_actors.entities.present_call import EntityCall
-from raft_actors.kv.durable_actors.entities.rows import (
+from raft_actors.addons.durable_actors.calls import nested
+from raft_actors.addons.durable_actors.calls.lifecycle import NO_STORE
+from raft_actors.addons.durable_actors.calls.progress import ObjectDiscarded
+from raft_actors.addons.durable_actors.commit.live import live_object_of
+from raft_actors.addons.durable_actors.entities.host.activation import Deactivated
+from raft_actors.addons.durable_actors.entities.host.activations import Activations
+from raft_actors.addons.durable_actors.entities.host.entity_object import EntityObject
+from raft_actors.addons.durable_actors.entities.present_call import EntityCall
+from raft_actors.addons.durable_actors.entities.rows import (
     PackedRow,
     RowFailure,
     RowOutcome,
@@ -44,9 +43,10 @@ from raft_actors.kv.durable_actors.entities.rows import (
     packed_bytes,
     unpack,
 )
-from raft_actors.kv.durable_actors.errors import Interrupted, StateRejected
-from raft_actors.kv.durable_actors.settings import Method
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS
+from raft_actors.addons.durable_actors.errors import Interrupted, StateRejected
+from raft_actors.addons.durable_actors.settings import Method
+from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS
+from raft_actors.errors import RaftActorsError
 
 # A call begins no further row once it has reached one of these three limits.
 RUN_S_MAX: Final = 0.1

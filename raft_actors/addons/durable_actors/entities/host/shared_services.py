@@ -26,24 +26,24 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raft_actors.kv.durable_actors.commit.connection import StoreConnection
-from raft_actors.kv.durable_actors.entities.host.answered_results import AnsweredResults
-from raft_actors.kv.durable_actors.entities.host.context import EntityContext
-from raft_actors.kv.durable_actors.entities.host.entity_recording import EntityRecording
-from raft_actors.kv.durable_actors.entities.host.expiring_calls import ExpiringCalls
-from raft_actors.kv.durable_actors.entities.host.group_commit import GroupCommitter
-from raft_actors.kv.durable_actors.entities.host.group_read import GroupReader
-from raft_actors.kv.durable_actors.errors import Interrupted, KeyChanged, StateRejected
-from raft_actors.kv.durable_actors.layout import ActorKeys
-from raft_actors.kv.durable_actors.monitoring.measuring import ActorObserver
-from raft_actors.kv.durable_actors.process.advice import renew_event, warn_of_event
-from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
-from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.start.crashes import CrashHistory
-from raft_actors.kv.durable_actors.start.dependencies import Dependencies, StartHook
-from raft_actors.kv.durable_actors.start.starting import Construction
-from raft_actors.kv.durable_actors.start.succession import StateSuccession
-from raft_actors.kv.durable_actors.store import time_of_day_ms
+from raft_actors.addons.durable_actors.commit.connection import StoreConnection
+from raft_actors.addons.durable_actors.entities.host.answered_results import AnsweredResults
+from raft_actors.addons.durable_actors.entities.host.context import EntityContext
+from raft_actors.addons.durable_actors.entities.host.entity_recording import EntityRecording
+from raft_actors.addons.durable_actors.entities.host.expiring_calls import ExpiringCalls
+from raft_actors.addons.durable_actors.entities.host.group_commit import GroupCommitter
+from raft_actors.addons.durable_actors.entities.host.group_read import GroupReader
+from raft_actors.addons.durable_actors.errors import Interrupted, KeyChanged, StateRejected
+from raft_actors.addons.durable_actors.layout import ActorKeys
+from raft_actors.addons.durable_actors.monitoring.measuring import ActorObserver
+from raft_actors.addons.durable_actors.process.advice import renew_event, warn_of_event
+from raft_actors.addons.durable_actors.scheduling.pool import WorkerPool
+from raft_actors.addons.durable_actors.settings import DurableSettings
+from raft_actors.addons.durable_actors.start.crashes import CrashHistory
+from raft_actors.addons.durable_actors.start.dependencies import Dependencies, StartHook
+from raft_actors.addons.durable_actors.start.starting import Construction
+from raft_actors.addons.durable_actors.start.succession import StateSuccession
+from raft_actors.addons.durable_actors.store import time_of_day_ms
 from raft_actors.kv.errors import StoreFull
 from raft_actors.kv.types import Encoded, Versioned
 

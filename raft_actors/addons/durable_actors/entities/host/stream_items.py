@@ -18,15 +18,15 @@ from collections.abc import AsyncGenerator, Callable, Generator
 from functools import partial
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.calls.generators import AsyncItems, SyncItems
-from raft_actors.kv.durable_actors.entities.host.activation import (
+from raft_actors.addons.durable_actors.calls.generators import AsyncItems, SyncItems
+from raft_actors.addons.durable_actors.entities.host.activation import (
     Activation,
     Deactivated,
 )
-from raft_actors.kv.durable_actors.entities.present_call import EntityCall
-from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Suspending
-from raft_actors.kv.durable_actors.settings import Method
+from raft_actors.addons.durable_actors.entities.present_call import EntityCall
+from raft_actors.addons.durable_actors.scheduling.arguments import Arguments
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, Suspending
+from raft_actors.addons.durable_actors.settings import Method
 
 _END: Final = object()
 """Follows the last item of a stream."""

@@ -21,10 +21,10 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any
 
-from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
-from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
-from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, resume
+from raft_actors.addons.durable_actors.commit.checkpoint import StateCheckpoint
+from raft_actors.addons.durable_actors.scheduling.endings import BodyEnding
+from raft_actors.addons.durable_actors.scheduling.pool import WorkerPool
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, resume
 
 
 class Parking(Blocking):

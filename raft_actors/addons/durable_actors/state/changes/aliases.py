@@ -44,21 +44,21 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.state.changes.entries import Comparison, TrackedTable
-from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, is_constant, is_read_only, kind_of
-from raft_actors.kv.durable_actors.state.objects.overlaps import (
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.state.changes.entries import Comparison, TrackedTable
+from raft_actors.addons.durable_actors.state.objects.kinds import TypeKind, is_constant, is_read_only, kind_of
+from raft_actors.addons.durable_actors.state.objects.overlaps import (
     buffers_among,
     changing_together,
     may_borrow_memory,
     overlapping_between,
     owner_of,
 )
-from raft_actors.kv.durable_actors.state.objects.parts import NO_STATE, can_change, saved_among, saved_parts
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec, any_table_number
-from raft_actors.kv.durable_actors.state.objects.reductions import Dump
-from raft_actors.kv.durable_actors.state.objects.views import with_whole_base
+from raft_actors.addons.durable_actors.state.objects.parts import NO_STATE, can_change, saved_among, saved_parts
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec, any_table_number
+from raft_actors.addons.durable_actors.state.objects.reductions import Dump
+from raft_actors.addons.durable_actors.state.objects.views import with_whole_base
 from raft_actors.kv.errors import TypeMismatch
 
 _SHARED_PART: Final = (

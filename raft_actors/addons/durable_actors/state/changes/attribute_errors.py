@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from raft_actors.kv.durable_actors.state.changes.attributes import WHOLE
-from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec, any_table_number
-from raft_actors.kv.durable_actors.state.objects.resources import holds_only_resources
-from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable, cannot_be_saved
+from raft_actors.addons.durable_actors.state.changes.attributes import WHOLE
+from raft_actors.addons.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec, any_table_number
+from raft_actors.addons.durable_actors.state.objects.resources import holds_only_resources
+from raft_actors.addons.durable_actors.state.objects.unsaveable import Unsaveable, cannot_be_saved
 
 
 def attribute_error(

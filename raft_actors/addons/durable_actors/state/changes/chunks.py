@@ -27,12 +27,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
+from raft_actors.addons.durable_actors.layout import CHUNKS, Changes, damaged
+from raft_actors.addons.durable_actors.state.changes.pieces import CHUNK_BYTES, Pieces, frame_start, size_of
 from raft_actors.kv import MISSING
-from raft_actors.kv.durable_actors.layout import CHUNKS, Changes, damaged
-from raft_actors.kv.durable_actors.state.changes.pieces import CHUNK_BYTES, Pieces, frame_start, size_of
 
 if TYPE_CHECKING:
-    from raft_actors.kv.durable_actors.state.changes.packing import DividedPickle
+    from raft_actors.addons.durable_actors.state.changes.packing import DividedPickle
 
 COMPRESSED: Final = "z"
 """Begins the name of a chunk that is stored compressed."""
@@ -152,7 +152,7 @@ class _LargeValue:
         if value and type(value) is list:
             self._size_bytes = sum(len(data[name]) for name in value)
             return [data[name] for name in value]
-        from raft_actors.kv.durable_actors.state.changes.packing import join_sections  # noqa: PLC0415 - few actors need it
+        from raft_actors.addons.durable_actors.state.changes.packing import join_sections  # noqa: PLC0415 - few actors need it
 
         def read_section(section: str) -> bytes:
             return b"".join([data[name] for name in value[section]])
@@ -221,7 +221,7 @@ class _LargeValue:
         is_due = (has_doubled or is_decision_old) and (may_join or may_divide)
         if not (is_due or self.is_divided):
             return None
-        from raft_actors.kv.durable_actors.state.changes.packing import DividedPickle  # noqa: PLC0415 - few actors need it
+        from raft_actors.addons.durable_actors.state.changes.packing import DividedPickle  # noqa: PLC0415 - few actors need it
 
         divided = DividedPickle(pieces, self._last_division)
         if not is_due:  # the value is divided, and stays so

@@ -14,9 +14,9 @@ from collections.abc import Collection
 from functools import lru_cache, partial
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.state.objects.parts import reachable
-from raft_actors.kv.durable_actors.store import attributes_of
+from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.state.objects.parts import reachable
+from raft_actors.addons.durable_actors.store import attributes_of
 from raft_actors.kv.errors import TypeMismatch
 
 LARGE_BYTES: Final = 256 * 1024

@@ -44,24 +44,24 @@ from functools import partial
 from itertools import filterfalse, islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raft_actors.kv.durable_actors.layout import Changes
-from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
-from raft_actors.kv.durable_actors.state.changes.fingerprints import deep_fingerprint
-from raft_actors.kv.durable_actors.state.changes.items import ListItems, Pin, ReferenceCounts
-from raft_actors.kv.durable_actors.state.changes.outside_holders import has_outside_holder
-from raft_actors.kv.durable_actors.state.changes.pages import BULK_ENTRIES_MIN, EntryKeys
-from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, same_bytes, size_of
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, cached_names, kind_of
-from raft_actors.kv.durable_actors.state.objects.load_hooks import is_built_by_user
-from raft_actors.kv.durable_actors.state.objects.parts import changeable_parts
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.objects.primitives import Author
-from raft_actors.kv.durable_actors.state.objects.references import SavedReference
-from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable, cannot_be_saved
-from raft_actors.kv.durable_actors.state.warnings.losses import ENTRIES_MAX, LossCheck, warn_of_losses
-from raft_actors.kv.durable_actors.store import PickleForbidden
-from raft_actors.kv.durable_actors.table import Table, TableUses, UnreadEntry
+from raft_actors.addons.durable_actors.layout import Changes
+from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.state.changes.chunks import ChunkedValues
+from raft_actors.addons.durable_actors.state.changes.fingerprints import deep_fingerprint
+from raft_actors.addons.durable_actors.state.changes.items import ListItems, Pin, ReferenceCounts
+from raft_actors.addons.durable_actors.state.changes.outside_holders import has_outside_holder
+from raft_actors.addons.durable_actors.state.changes.pages import BULK_ENTRIES_MIN, EntryKeys
+from raft_actors.addons.durable_actors.state.changes.pieces import Pieces, same_bytes, size_of
+from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS, TypeKind, cached_names, kind_of
+from raft_actors.addons.durable_actors.state.objects.load_hooks import is_built_by_user
+from raft_actors.addons.durable_actors.state.objects.parts import changeable_parts
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.addons.durable_actors.state.objects.primitives import Author
+from raft_actors.addons.durable_actors.state.objects.references import SavedReference
+from raft_actors.addons.durable_actors.state.objects.unsaveable import Unsaveable, cannot_be_saved
+from raft_actors.addons.durable_actors.state.warnings.losses import ENTRIES_MAX, LossCheck, warn_of_losses
+from raft_actors.addons.durable_actors.store import PickleForbidden
+from raft_actors.addons.durable_actors.table import Table, TableUses, UnreadEntry
 from raft_actors.kv.errors import ValueUnreadable
 from raft_actors.kv.types import Encoded
 

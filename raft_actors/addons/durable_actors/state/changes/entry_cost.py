@@ -12,9 +12,9 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import Final
 
-from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.state.changes.aliases import UsedEntry
-from raft_actors.kv.durable_actors.state.changes.entries import TrackedTable
+from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.state.changes.aliases import UsedEntry
+from raft_actors.addons.durable_actors.state.changes.entries import TrackedTable
 
 ENTRIES_SLOW_S: Final = 0.005
 ENTRIES_SLOW_COUNT: Final = 5

@@ -30,12 +30,12 @@ from itertools import compress, filterfalse, repeat
 from types import FunctionType
 from typing import Any, Final, TypeAlias
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.state.changes.outside_holders import has_weak_holder
-from raft_actors.kv.durable_actors.state.changes.pieces import same_bytes
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, is_constant, kind_of
-from raft_actors.kv.durable_actors.state.objects.parts import NO_STATE, saved_parts
-from raft_actors.kv.durable_actors.state.objects.pickling import OPAQUE, StateCodec
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.state.changes.outside_holders import has_weak_holder
+from raft_actors.addons.durable_actors.state.changes.pieces import same_bytes
+from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS, TypeKind, is_constant, kind_of
+from raft_actors.addons.durable_actors.state.objects.parts import NO_STATE, saved_parts
+from raft_actors.addons.durable_actors.state.objects.pickling import OPAQUE, StateCodec
 
 SHARERS_MAX: Final = 16
 """If more items than this share one part, such as a dict of common options, outside references to that part are

@@ -16,12 +16,12 @@ import weakref
 from collections.abc import Collection
 from typing import Any
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, is_constant, kind_of
-from raft_actors.kv.durable_actors.state.objects.parts import saved_parts
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.objects.views import with_whole_base
-from raft_actors.kv.durable_actors.table import Table, UnreadEntry
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS, TypeKind, is_constant, kind_of
+from raft_actors.addons.durable_actors.state.objects.parts import saved_parts
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.addons.durable_actors.state.objects.views import with_whole_base
+from raft_actors.addons.durable_actors.table import Table, UnreadEntry
 
 
 def has_outside_holder(table: Table[Any, Any], key: Any, aliases: Collection[Any], codec: StateCodec) -> bool:

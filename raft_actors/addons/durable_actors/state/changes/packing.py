@@ -40,7 +40,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, frame_start
+from raft_actors.addons.durable_actors.state.changes.pieces import Pieces, frame_start
 
 PACK_BYTES: Final = 32 * 1024
 """A pack ends with the buffer that reaches this size, or earlier where a stored pack begins."""

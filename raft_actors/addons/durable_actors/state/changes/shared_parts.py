@@ -15,11 +15,11 @@ from collections.abc import Iterable
 from itertools import chain
 from typing import Any
 
-from raft_actors.kv.durable_actors.layout import random_name
-from raft_actors.kv.durable_actors.state.changes.aliases import UsedEntry
-from raft_actors.kv.durable_actors.state.changes.entries import Comparison, Mark, TrackedTable, digest_of, new_mark
-from raft_actors.kv.durable_actors.state.objects.parts import changeable_parts
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.addons.durable_actors.layout import random_name
+from raft_actors.addons.durable_actors.state.changes.aliases import UsedEntry
+from raft_actors.addons.durable_actors.state.changes.entries import Comparison, Mark, TrackedTable, digest_of, new_mark
+from raft_actors.addons.durable_actors.state.objects.parts import changeable_parts
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.errors import TypeMismatch
 
 type _Compared = dict[TrackedTable, Comparison]

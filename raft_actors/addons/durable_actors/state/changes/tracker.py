@@ -45,7 +45,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raft_actors.kv.durable_actors.layout import (
+from raft_actors.addons.durable_actors.layout import (
     ALIASES,
     ATTRIBUTES,
     CANCELLED,
@@ -55,31 +55,31 @@ from raft_actors.kv.durable_actors.layout import (
     attribute_of,
     damaged,
 )
-from raft_actors.kv.durable_actors.lists import List
-from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.state.changes.aliases import UsedEntry, find_aliases, repeated_parts
-from raft_actors.kv.durable_actors.state.changes.attribute_errors import attribute_error
-from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues, sizes_by_path
-from raft_actors.kv.durable_actors.state.changes.diffs.memo import paths_in
-from raft_actors.kv.durable_actors.state.changes.diffs.numbers import NUMBERS
-from raft_actors.kv.durable_actors.state.changes.diffs.tracking import TrackedContainers
-from raft_actors.kv.durable_actors.state.changes.entries import Comparison, TrackedTable
-from raft_actors.kv.durable_actors.state.changes.entry_cost import AliasCost, EntryCost
-from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, same_bytes, size_of
-from raft_actors.kv.durable_actors.state.changes.shared_parts import require_unshared, update_marks
-from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceLoad
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS
-from raft_actors.kv.durable_actors.state.objects.load_hooks import is_built_by_user
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec, any_table_number
-from raft_actors.kv.durable_actors.state.objects.primitives import Author
-from raft_actors.kv.durable_actors.state.objects.reductions import Dump
-from raft_actors.kv.durable_actors.state.objects.references import SavedReference
-from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
-from raft_actors.kv.durable_actors.state.warnings.losses import LossCheck, warn_of_losses
-from raft_actors.kv.durable_actors.state.warnings.places import Places, classes_by_place, warn_of_plain
-from raft_actors.kv.durable_actors.state.warnings.secret_attributes import warn_of_secrets
-from raft_actors.kv.durable_actors.store import Finder
-from raft_actors.kv.durable_actors.table import Table
+from raft_actors.addons.durable_actors.lists import List
+from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.state.changes.aliases import UsedEntry, find_aliases, repeated_parts
+from raft_actors.addons.durable_actors.state.changes.attribute_errors import attribute_error
+from raft_actors.addons.durable_actors.state.changes.chunks import ChunkedValues, sizes_by_path
+from raft_actors.addons.durable_actors.state.changes.diffs.memo import paths_in
+from raft_actors.addons.durable_actors.state.changes.diffs.numbers import NUMBERS
+from raft_actors.addons.durable_actors.state.changes.diffs.tracking import TrackedContainers
+from raft_actors.addons.durable_actors.state.changes.entries import Comparison, TrackedTable
+from raft_actors.addons.durable_actors.state.changes.entry_cost import AliasCost, EntryCost
+from raft_actors.addons.durable_actors.state.changes.pieces import Pieces, same_bytes, size_of
+from raft_actors.addons.durable_actors.state.changes.shared_parts import require_unshared, update_marks
+from raft_actors.addons.durable_actors.state.objects.in_place import InPlaceLoad
+from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS
+from raft_actors.addons.durable_actors.state.objects.load_hooks import is_built_by_user
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec, any_table_number
+from raft_actors.addons.durable_actors.state.objects.primitives import Author
+from raft_actors.addons.durable_actors.state.objects.reductions import Dump
+from raft_actors.addons.durable_actors.state.objects.references import SavedReference
+from raft_actors.addons.durable_actors.state.objects.unsaveable import Unsaveable
+from raft_actors.addons.durable_actors.state.warnings.losses import LossCheck, warn_of_losses
+from raft_actors.addons.durable_actors.state.warnings.places import Places, classes_by_place, warn_of_plain
+from raft_actors.addons.durable_actors.state.warnings.secret_attributes import warn_of_secrets
+from raft_actors.addons.durable_actors.store import Finder
+from raft_actors.addons.durable_actors.table import Table
 
 SLOW_S: Final = 0.005
 SLOW_COUNT: Final = 5

@@ -11,10 +11,10 @@ from collections.abc import Iterable
 from types import FunctionType
 from typing import Any
 
+from raft_actors.addons.durable_actors.process import ray_objects
+from raft_actors.addons.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.addons.durable_actors.state.objects.parts import reachable
 from raft_actors.errors import HeadUnreachable
-from raft_actors.kv.durable_actors.process import ray_objects
-from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.objects.parts import reachable
 
 
 def releases_something(value: Any) -> bool:

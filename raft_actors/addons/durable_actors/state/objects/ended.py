@@ -16,9 +16,9 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
-from raft_actors.kv.durable_actors.stored_names import EndedTask, cancelled_future, ended_thread
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.state.objects.unsaveable import Unsaveable
+from raft_actors.addons.durable_actors.stored_names import EndedTask, cancelled_future, ended_thread
 
 
 def reduce_thread(thread: threading.Thread) -> tuple[Any, ...]:

@@ -21,11 +21,11 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final
 
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.addons.durable_actors.state.objects.primitives import PrimitiveReducer
+from raft_actors.addons.durable_actors.stored_names import load_in_place
 from raft_actors.common.process import start_daemon
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer
-from raft_actors.kv.durable_actors.stored_names import load_in_place
 
 _LOCKS: Final = (type(threading.Lock()), type(threading.RLock()), threading.Condition)
 

@@ -25,10 +25,10 @@ import threading
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, Final, TypeAlias, TypeGuard
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.layout import CANCELLED
-from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.layout import CANCELLED
+from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.state.objects.kinds import TypeKind, kind_of
 
 Cancellable: TypeAlias = "asyncio.Task[object] | threading.Timer"
 

@@ -25,9 +25,9 @@ from pickle import Pickler
 from types import FunctionType
 from typing import Final, cast
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.state.objects.kinds import CLASSES_MAX
-from raft_actors.kv.durable_actors.store import reducers_of
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.state.objects.kinds import CLASSES_MAX
+from raft_actors.addons.durable_actors.store import reducers_of
 
 _EXEMPT_PACKAGES: Final = frozenset({*sys.stdlib_module_names, "numpy", "pandas", "dateutil", "pytz", "raft_actors"})
 _BUILDING_HOOKS: Final = ("__new__", "__reduce__", "__reduce_ex__", "__setstate__")

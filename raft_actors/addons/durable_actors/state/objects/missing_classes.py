@@ -12,11 +12,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from raft_actors.kv.durable_actors.layout import damaged
-from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
-from raft_actors.kv.durable_actors.state.objects.finders import find_only_tables
-from raft_actors.kv.durable_actors.state.objects.parts import reachable
-from raft_actors.kv.durable_actors.store import PickleForbidden, fill_array
+from raft_actors.addons.durable_actors.layout import damaged
+from raft_actors.addons.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.addons.durable_actors.state.objects.finders import find_only_tables
+from raft_actors.addons.durable_actors.state.objects.parts import reachable
+from raft_actors.addons.durable_actors.store import PickleForbidden, fill_array
 from raft_actors.kv.types import Encoded, ValueKind
 
 

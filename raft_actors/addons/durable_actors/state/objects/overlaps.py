@@ -24,9 +24,9 @@ from functools import lru_cache
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeGuard
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.state.objects import pandas_blocks
-from raft_actors.kv.durable_actors.state.objects.kinds import CLASSES_MAX, imported
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.state.objects import pandas_blocks
+from raft_actors.addons.durable_actors.state.objects.kinds import CLASSES_MAX, imported
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

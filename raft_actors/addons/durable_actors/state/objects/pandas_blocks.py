@@ -28,8 +28,8 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
-from raft_actors.kv.durable_actors.state.objects.kinds import imported
-from raft_actors.kv.durable_actors.store import fill_holder, references_of
+from raft_actors.addons.durable_actors.state.objects.kinds import imported
+from raft_actors.addons.durable_actors.store import fill_holder, references_of
 
 TrackerLists: TypeAlias = dict[int, list[Any]]
 """One list for each group of blocks and indexes that share an array. The key is an `id()` that identifies the group."""

@@ -23,9 +23,9 @@ from operator import itemgetter
 from types import CellType, FunctionType
 from typing import Any, Final, cast
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.lists import List
-from raft_actors.kv.durable_actors.state.objects.kinds import (
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.lists import List
+from raft_actors.addons.durable_actors.state.objects.kinds import (
     ALWAYS_CONSTANT,
     FROZEN,
     RESOURCES,
@@ -37,14 +37,14 @@ from raft_actors.kv.durable_actors.state.objects.kinds import (
     is_read_only,
     kind_of,
 )
-from raft_actors.kv.durable_actors.state.objects.pandas_blocks import arrays_written_in_place
-from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer
-from raft_actors.kv.durable_actors.store import new_pickler
-from raft_actors.kv.durable_actors.table import UnreadEntry
+from raft_actors.addons.durable_actors.state.objects.pandas_blocks import arrays_written_in_place
+from raft_actors.addons.durable_actors.state.objects.primitives import PrimitiveReducer
+from raft_actors.addons.durable_actors.store import new_pickler
+from raft_actors.addons.durable_actors.table import UnreadEntry
 
 NO_STATE: Final = (*ALWAYS_CONSTANT, TypeKind.PROCESS, TypeKind.EVENT_LOOP, TypeKind.OS_OBJECT)
 """The kinds whose values hold nothing that a call could change and a dirty check would save."""
-_OUR_PACKAGE: Final = "raft_actors.kv.durable_actors"
+_OUR_PACKAGE: Final = "raft_actors.addons.durable_actors"
 
 _SEPARATE_TABLES: Final[ContextVar[Container[int]]] = ContextVar("tables whose entries are no parts")
 """Passes `separate_tables` from `_search` to `_reduce_to_parts`, which the pickler calls with only a value."""

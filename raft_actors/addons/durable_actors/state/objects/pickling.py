@@ -32,30 +32,30 @@ from functools import partial
 from types import MethodType
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.state.changes.pieces import PieceFile, Pieces, same_bytes
-from raft_actors.kv.durable_actors.state.objects import ended, pandas_blocks
-from raft_actors.kv.durable_actors.state.objects.finders import find_adapted, find_only_tables
-from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceLoad
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS
-from raft_actors.kv.durable_actors.state.objects.load_hooks import has_hooks, is_always_tried, runs_hooks
-from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer
-from raft_actors.kv.durable_actors.state.objects.reductions import NOT_COPIED, WRITING, Dump, Writing, reduce_object
-from raft_actors.kv.durable_actors.state.objects.references import SavedReferences
-from raft_actors.kv.durable_actors.state.objects.trials import (
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.state.changes.pieces import PieceFile, Pieces, same_bytes
+from raft_actors.addons.durable_actors.state.objects import ended, pandas_blocks
+from raft_actors.addons.durable_actors.state.objects.finders import find_adapted, find_only_tables
+from raft_actors.addons.durable_actors.state.objects.in_place import InPlaceLoad
+from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS
+from raft_actors.addons.durable_actors.state.objects.load_hooks import has_hooks, is_always_tried, runs_hooks
+from raft_actors.addons.durable_actors.state.objects.primitives import PrimitiveReducer
+from raft_actors.addons.durable_actors.state.objects.reductions import NOT_COPIED, WRITING, Dump, Writing, reduce_object
+from raft_actors.addons.durable_actors.state.objects.references import SavedReferences
+from raft_actors.addons.durable_actors.state.objects.trials import (
     TrialPlaceholder,
     has_finalizer,
     on_trial,
     substitute_for,
 )
-from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
-from raft_actors.kv.durable_actors.state.objects.views import (
+from raft_actors.addons.durable_actors.state.objects.unsaveable import Unsaveable
+from raft_actors.addons.durable_actors.state.objects.views import (
     Covers,
     ViewReducer,
 )
-from raft_actors.kv.durable_actors.state.warnings.losses import CLASSES_MAX
-from raft_actors.kv.durable_actors.state.warnings.removed_attributes import warn_of_removed
-from raft_actors.kv.durable_actors.store import (
+from raft_actors.addons.durable_actors.state.warnings.losses import CLASSES_MAX
+from raft_actors.addons.durable_actors.state.warnings.removed_attributes import warn_of_removed
+from raft_actors.addons.durable_actors.store import (
     INT64_MAX,
     Finder,
     Outdated,
@@ -65,12 +65,12 @@ from raft_actors.kv.durable_actors.store import (
     load_each,
     new_pickler,
 )
-from raft_actors.kv.durable_actors.store_handles import OwnStore
-from raft_actors.kv.durable_actors.stored_names import (
+from raft_actors.addons.durable_actors.store_handles import OwnStore
+from raft_actors.addons.durable_actors.stored_names import (
     LOAD_CONTEXT,
     LoadContext,
 )
-from raft_actors.kv.durable_actors.table import Table
+from raft_actors.addons.durable_actors.table import Table
 from raft_actors.kv.types import Encoded, ValueKind
 
 OPAQUE: Final = bytes([ValueKind.OPAQUE])

@@ -46,8 +46,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.stored_names import LIMIT_ATTRIBUTE, new_primitive
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.stored_names import LIMIT_ATTRIBUTE, new_primitive
 
 _THREAD_LOCKS: Final[dict[type, Callable[[], object]]] = {
     type(threading.Lock()): threading.Lock,

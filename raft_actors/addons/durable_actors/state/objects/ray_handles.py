@@ -20,10 +20,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.process import placement_groups, ray_objects
-from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
-from raft_actors.kv.durable_actors.store import Rejected
-from raft_actors.kv.durable_actors.stored_names import load_group, load_named_handle, load_unnamed_handle
+from raft_actors.addons.durable_actors.process import placement_groups, ray_objects
+from raft_actors.addons.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.addons.durable_actors.store import Rejected
+from raft_actors.addons.durable_actors.stored_names import load_group, load_named_handle, load_unnamed_handle
 from raft_actors.network import ray_internals
 
 _SAVE_AN_INDEX: Final = (

@@ -31,30 +31,36 @@ from operator import methodcaller
 from types import MappingProxyType
 from typing import Any, Final, Protocol
 
-from raft_actors.kv import Client
-from raft_actors.kv.durable_actors.lists import List, inner_table
-from raft_actors.kv.durable_actors.state.changes.pieces import PieceFile, Pieces
-from raft_actors.kv.durable_actors.state.objects import ended, pandas_blocks, ray_handles, resources
-from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceReducer
-from raft_actors.kv.durable_actors.state.objects.kinds import RESOURCES, TypeKind, imported, kind_of
-from raft_actors.kv.durable_actors.state.objects.overlaps import is_buffer
-from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer
-from raft_actors.kv.durable_actors.state.objects.references import SavedReferences
-from raft_actors.kv.durable_actors.state.objects.trials import (
+from raft_actors.addons.durable_actors.lists import List, inner_table
+from raft_actors.addons.durable_actors.state.changes.pieces import PieceFile, Pieces
+from raft_actors.addons.durable_actors.state.objects import ended, pandas_blocks, ray_handles, resources
+from raft_actors.addons.durable_actors.state.objects.in_place import InPlaceReducer
+from raft_actors.addons.durable_actors.state.objects.kinds import RESOURCES, TypeKind, imported, kind_of
+from raft_actors.addons.durable_actors.state.objects.overlaps import is_buffer
+from raft_actors.addons.durable_actors.state.objects.primitives import PrimitiveReducer
+from raft_actors.addons.durable_actors.state.objects.references import SavedReferences
+from raft_actors.addons.durable_actors.state.objects.trials import (
     TrialPlaceholder,
     has_finalizer,
     reduce_to_placeholder,
 )
-from raft_actors.kv.durable_actors.state.objects.views import (
+from raft_actors.addons.durable_actors.state.objects.views import (
     ViewReducer,
     reduce_dict_view,
     reduce_wrapper,
 )
-from raft_actors.kv.durable_actors.state.warnings.losses import CLASSES_MAX
-from raft_actors.kv.durable_actors.state.warnings.removed_attributes import Watched, is_watched, watch
-from raft_actors.kv.durable_actors.store import IN_DEFINITION, Reducer, Rejected, attributes_of, options_of, reducers_of
-from raft_actors.kv.durable_actors.store_handles import CollectionHandle, OwnStore, StoreHandle
-from raft_actors.kv.durable_actors.stored_names import (
+from raft_actors.addons.durable_actors.state.warnings.losses import CLASSES_MAX
+from raft_actors.addons.durable_actors.state.warnings.removed_attributes import Watched, is_watched, watch
+from raft_actors.addons.durable_actors.store import (
+    IN_DEFINITION,
+    Reducer,
+    Rejected,
+    attributes_of,
+    options_of,
+    reducers_of,
+)
+from raft_actors.addons.durable_actors.store_handles import CollectionHandle, OwnStore, StoreHandle
+from raft_actors.addons.durable_actors.stored_names import (
     LOAD_CONTEXT,
     load_actor,
     load_collection,
@@ -63,7 +69,8 @@ from raft_actors.kv.durable_actors.stored_names import (
     load_own_client,
     load_table,
 )
-from raft_actors.kv.durable_actors.table import Table
+from raft_actors.addons.durable_actors.table import Table
+from raft_actors.kv import Client
 
 _OWN_REDUCTION: Final = methodcaller("__reduce_ex__", pickle.HIGHEST_PROTOCOL)
 _OF_THE_PROCESS: Final = (

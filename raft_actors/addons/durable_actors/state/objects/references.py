@@ -26,11 +26,11 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.process import ray_objects
-from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.process.ray_objects import ReferenceOutcome
-from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
-from raft_actors.kv.durable_actors.stored_names import load_outcome
+from raft_actors.addons.durable_actors.process import ray_objects
+from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.process.ray_objects import ReferenceOutcome
+from raft_actors.addons.durable_actors.state.objects.unsaveable import Unsaveable
+from raft_actors.addons.durable_actors.stored_names import load_outcome
 
 FIRST_TRANSFER_S: Final = 5.0
 """The most seconds that a dirty check waits for the ready value of a new reference to arrive from another node."""

@@ -29,12 +29,12 @@ import io
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.process import ray_objects
-from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.state.changes.attributes import WHOLE
-from raft_actors.kv.durable_actors.state.objects.init_tasks import InitTasks, can_be_cancelled
-from raft_actors.kv.durable_actors.state.objects.kinds import RESOURCES, TypeKind, is_constant, kind_of
-from raft_actors.kv.durable_actors.store import Rejected
+from raft_actors.addons.durable_actors.process import ray_objects
+from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.state.changes.attributes import WHOLE
+from raft_actors.addons.durable_actors.state.objects.init_tasks import InitTasks, can_be_cancelled
+from raft_actors.addons.durable_actors.state.objects.kinds import RESOURCES, TypeKind, is_constant, kind_of
+from raft_actors.addons.durable_actors.store import Rejected
 
 _SAVE_A_POSITION: Final = (
     "keep the generator in an attribute of its own, listed in transient=, keep its position in a saved attribute, and "

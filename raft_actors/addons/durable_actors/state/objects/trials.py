@@ -31,7 +31,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any, Final, NoReturn
 
-from raft_actors.kv.durable_actors.store import reduce_by_rule
+from raft_actors.addons.durable_actors.store import reduce_by_rule
 
 
 class _ThreadState(threading.local):

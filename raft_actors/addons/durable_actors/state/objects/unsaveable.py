@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final
 
+from raft_actors.addons.durable_actors.store import Rejected
 from raft_actors.common.signatures import annotation_advice
-from raft_actors.kv.durable_actors.store import Rejected
 from raft_actors.kv.errors import TypeMismatch
 
 _SEPARATE: Final = "keep what cannot be saved in an attribute of its own, and list only that one in transient="

@@ -36,9 +36,9 @@ from operator import getitem
 from types import MappingProxyType
 from typing import Any, Final, TypeAlias
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.objects.overlaps import (
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.addons.durable_actors.state.objects.overlaps import (
     Extent,
     extent_of,
     is_array,
@@ -47,7 +47,7 @@ from raft_actors.kv.durable_actors.state.objects.overlaps import (
     overlapping,
     owner_of,
 )
-from raft_actors.kv.durable_actors.store import (
+from raft_actors.addons.durable_actors.store import (
     IN_DEFINITION,
     Rejected,
     attributes_of,

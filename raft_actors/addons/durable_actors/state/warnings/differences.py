@@ -27,9 +27,9 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.objects.trials import TrialPlaceholder
-from raft_actors.kv.durable_actors.store import PICKLE_METHODS, attributes_of, reducers_of
+from raft_actors.addons.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.addons.durable_actors.state.objects.trials import TrialPlaceholder
+from raft_actors.addons.durable_actors.store import PICKLE_METHODS, attributes_of, reducers_of
 
 OBJECTS_MAX: Final = 10_000
 """The most pairs of objects that one walk compares."""

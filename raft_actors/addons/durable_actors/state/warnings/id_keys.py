@@ -13,9 +13,9 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Final
 
-from raft_actors.kv.durable_actors.process.advice import WARNED, warn_once
-from raft_actors.kv.durable_actors.state.objects.parts import reachable, saved_parts
-from raft_actors.kv.durable_actors.table import Table
+from raft_actors.addons.durable_actors.process.advice import WARNED, warn_once
+from raft_actors.addons.durable_actors.state.objects.parts import reachable, saved_parts
+from raft_actors.addons.durable_actors.table import Table
 
 OBJECTS_MAX: Final = 1000
 """The most objects that a check visits in one attribute, and the most keys that it reads of one container."""

@@ -18,12 +18,17 @@ from contextvars import ContextVar
 from itertools import chain
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.objects.trials import TrialPlaceholder, has_finalizer, on_trial
-from raft_actors.kv.durable_actors.state.warnings import module_globals
-from raft_actors.kv.durable_actors.state.warnings.differences import DATA, Difference, decides_its_pickle, differences
-from raft_actors.kv.durable_actors.store import IN_DEFINITION, is_compared, new_pickler, unpickle
+from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.addons.durable_actors.state.objects.trials import TrialPlaceholder, has_finalizer, on_trial
+from raft_actors.addons.durable_actors.state.warnings import module_globals
+from raft_actors.addons.durable_actors.state.warnings.differences import (
+    DATA,
+    Difference,
+    decides_its_pickle,
+    differences,
+)
+from raft_actors.addons.durable_actors.store import IN_DEFINITION, is_compared, new_pickler, unpickle
 
 BYTES_MAX: Final = 16 * 1024 * 1024
 """The most that one check pickles and loads."""

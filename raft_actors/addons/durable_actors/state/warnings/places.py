@@ -16,11 +16,11 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Any, Final, TypeAlias
 
-from raft_actors.kv.durable_actors.lists import List
-from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
-from raft_actors.kv.durable_actors.store import attributes_of
-from raft_actors.kv.durable_actors.table import Table
+from raft_actors.addons.durable_actors.lists import List
+from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.addons.durable_actors.store import attributes_of
+from raft_actors.addons.durable_actors.table import Table
 
 Places: TypeAlias = dict[tuple[str, ...], type]
 

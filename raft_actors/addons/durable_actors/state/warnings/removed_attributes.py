@@ -14,9 +14,9 @@ from functools import lru_cache
 from types import FunctionType
 from typing import Any, TypeAlias
 
-from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.state.objects.kinds import CLASSES_MAX
-from raft_actors.kv.durable_actors.store import is_compared
+from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.state.objects.kinds import CLASSES_MAX
+from raft_actors.addons.durable_actors.store import is_compared
 
 Watched: TypeAlias = list[tuple[type, dict[str, Any], set[str]]]
 """For each object: its class, its live `__dict__`, and the keys of that dict before the object was pickled."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.addons.durable_actors.process.advice import warn_once
 
 SECRET_SUFFIXES: Final = ("api_key", "password", "secret")
 SECRET_CLASSES: Final = ("SecretStr", "SecretBytes")

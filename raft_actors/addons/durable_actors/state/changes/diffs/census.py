@@ -26,10 +26,10 @@ from itertools import chain, repeat
 from types import FunctionType, MemberDescriptorType
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.state.changes.diffs.edits import are_identical
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.objects.trials import has_finalizer
-from raft_actors.kv.durable_actors.store import reducers_of
+from raft_actors.addons.durable_actors.state.changes.diffs.edits import are_identical
+from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.addons.durable_actors.state.objects.trials import has_finalizer
+from raft_actors.addons.durable_actors.store import reducers_of
 
 DEPTH_MAX: Final = 16
 PARTS_PER_ITEM_MAX: Final = 100

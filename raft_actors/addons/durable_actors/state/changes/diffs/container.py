@@ -40,10 +40,10 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.layout import Changes, damaged
-from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
-from raft_actors.kv.durable_actors.state.changes.diffs.census import Census, FrozenFields, NotDiffable, take_census
-from raft_actors.kv.durable_actors.state.changes.diffs.edits import (
+from raft_actors.addons.durable_actors.layout import Changes, damaged
+from raft_actors.addons.durable_actors.state.changes.chunks import ChunkedValues
+from raft_actors.addons.durable_actors.state.changes.diffs.census import Census, FrozenFields, NotDiffable, take_census
+from raft_actors.addons.durable_actors.state.changes.diffs.edits import (
     Edit,
     apply_edits,
     are_identical,
@@ -51,13 +51,13 @@ from raft_actors.kv.durable_actors.state.changes.diffs.edits import (
     find_edits,
     inserted_items,
 )
-from raft_actors.kv.durable_actors.state.changes.diffs.journal import DiffJournal, segment_path, spare_bytes
-from raft_actors.kv.durable_actors.state.changes.diffs.numbers import NUMBERS, pickle_built_in
-from raft_actors.kv.durable_actors.state.changes.pieces import size_of
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.objects.reductions import Dump
-from raft_actors.kv.durable_actors.store import Finder
-from raft_actors.kv.durable_actors.table import Table
+from raft_actors.addons.durable_actors.state.changes.diffs.journal import DiffJournal, segment_path, spare_bytes
+from raft_actors.addons.durable_actors.state.changes.diffs.numbers import NUMBERS, pickle_built_in
+from raft_actors.addons.durable_actors.state.changes.pieces import size_of
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.addons.durable_actors.state.objects.reductions import Dump
+from raft_actors.addons.durable_actors.store import Finder
+from raft_actors.addons.durable_actors.table import Table
 
 SHIFTS_MAX: Final = 8192
 """How many edits in one journal may change a column's length. This bounds the time of a load."""

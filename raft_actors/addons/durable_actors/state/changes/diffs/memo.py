@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.layout import CONTAINERS
+from raft_actors.addons.durable_actors.layout import CONTAINERS
 
 CONTAINERS_MAX: Final = 256
 _FIRST_INDEX: Final = 256

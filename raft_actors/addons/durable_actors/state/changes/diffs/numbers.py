@@ -10,7 +10,7 @@ from __future__ import annotations
 import pickle
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.state.changes.pieces import PieceFile, Pieces
+from raft_actors.addons.durable_actors.state.changes.pieces import PieceFile, Pieces
 
 NUMBERS: Final = frozenset({type(None), bool, int, float})
 """The scalars that a pickler does not put into its memo. container.py uses the fast check only for these.

@@ -12,12 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.state.changes.diffs.container import ContainerUpdate
-from raft_actors.kv.durable_actors.state.changes.diffs.memo import FILLERS
-from raft_actors.kv.durable_actors.state.changes.entries import TrackedTable
-from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.objects.reductions import Dump
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.state.changes.diffs.container import ContainerUpdate
+from raft_actors.addons.durable_actors.state.changes.diffs.memo import FILLERS
+from raft_actors.addons.durable_actors.state.changes.entries import TrackedTable
+from raft_actors.addons.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.addons.durable_actors.state.objects.reductions import Dump
 
 
 def paths_with_shared_items(

@@ -36,19 +36,19 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.layout import CONTAINERS, Changes, damaged
-from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
-from raft_actors.kv.durable_actors.state.changes.diffs.census import NotDiffable, take_census
-from raft_actors.kv.durable_actors.state.changes.diffs.container import ContainerUpdate, TrackedContainer
-from raft_actors.kv.durable_actors.state.changes.diffs.memo import FILLERS, MEMO_INDEXES, paths_in
-from raft_actors.kv.durable_actors.state.changes.diffs.shared_items import paths_with_shared_items
-from raft_actors.kv.durable_actors.state.changes.entries import TrackedTable
-from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, size_of
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.objects.reductions import Dump
-from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
-from raft_actors.kv.durable_actors.store import Finder, reducers_of
+from raft_actors.addons.durable_actors import cpython
+from raft_actors.addons.durable_actors.layout import CONTAINERS, Changes, damaged
+from raft_actors.addons.durable_actors.state.changes.chunks import ChunkedValues
+from raft_actors.addons.durable_actors.state.changes.diffs.census import NotDiffable, take_census
+from raft_actors.addons.durable_actors.state.changes.diffs.container import ContainerUpdate, TrackedContainer
+from raft_actors.addons.durable_actors.state.changes.diffs.memo import FILLERS, MEMO_INDEXES, paths_in
+from raft_actors.addons.durable_actors.state.changes.diffs.shared_items import paths_with_shared_items
+from raft_actors.addons.durable_actors.state.changes.entries import TrackedTable
+from raft_actors.addons.durable_actors.state.changes.pieces import Pieces, size_of
+from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.addons.durable_actors.state.objects.reductions import Dump
+from raft_actors.addons.durable_actors.state.objects.unsaveable import Unsaveable
+from raft_actors.addons.durable_actors.store import Finder, reducers_of
 
 ITEMS_MIN: Final = 10_000
 """A container is tracked from this length on, and until it has shrunk to half of it."""
