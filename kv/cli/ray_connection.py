@@ -37,7 +37,7 @@ HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 
 FRAME_HEADER_BYTES: Final = 9
 SETTINGS: Final = 4
 """Type of the frame with which every server of HTTP/2 begins, at offset 3."""
-OF_THE_POD: Final = Path("/var/run/secrets/ray.io/serviceaccount/token")
+SERVICE_ACCOUNT_TOKEN: Final = Path("/var/run/secrets/ray.io/serviceaccount/token")
 """Where Kubernetes puts the token of the pod's service account for Ray."""
 START_ONE: Final = "Start a cluster with `ray start --head`, or give the --address of a running one"
 
@@ -109,7 +109,7 @@ def token_source(environment: Mapping[str, str], home: Path) -> str | Path | Non
         return "$RAY_AUTH_TOKEN"
     files = [Path(environment.get("RAY_AUTH_TOKEN_PATH") or home / ".ray" / "auth_token")]
     if environment.get("RAY_ENABLE_K8S_TOKEN_AUTH", "").lower() in ("1", "true"):
-        files.append(OF_THE_POD)
+        files.append(SERVICE_ACCOUNT_TOKEN)
     return next((file for file in files if file.is_file()), None)
 
 

@@ -24,13 +24,13 @@ from raft_actors._exports import lazy_exports
 
 # These names are imported on first use, so that our plugin does not slow a pytest run that needs no store.
 if TYPE_CHECKING:
-    from raft_actors.addons.durable_actors.errors import Interrupted as Interrupted
     from raft_actors.addons.durable_actors.survival.assertion import assert_survives_crashes as assert_survives_crashes
     from raft_actors.addons.durable_actors.survival.failure import CrashTestFailed as CrashTestFailed
     from raft_actors.errors import ClientClosed as ClientClosed
     from raft_actors.errors import ConfigError as ConfigError
     from raft_actors.errors import StartTimeout as StartTimeout
     from raft_actors.errors import Timeout as Timeout
+    from raft_actors.kv.errors import Interrupted as Interrupted
     from raft_actors.kv.errors import InvalidArgument as InvalidArgument
     from raft_actors.kv.testing.clock import ManualClock as ManualClock
     from raft_actors.kv.testing.crashes import crash as crash

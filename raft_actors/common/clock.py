@@ -39,7 +39,7 @@ would trust a lease that has ended."""
 COUNTS_SLEEP: Final = _SLEEP_CLOCK is not None
 """Whether `LEASE_CLOCK` keeps running while the machine sleeps."""
 ACTOR_LEASE_S: Final = 0.1
-"""Seconds for which a durable actor answers reads without asking its store (raft_actors/addons/durable_actors/commit/lease.py)."""
+"""Seconds for which a durable actor answers reads without asking its store (its commit/lease.py)."""
 ACTOR_LEASE_WAIT_S: Final = 0.15
 """Seconds to wait for the end of such a lease, which is enough until the holder's clock is a third slow. Releases work
 together only if no lease of one outlasts the wait of another."""

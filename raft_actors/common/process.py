@@ -29,9 +29,9 @@ SWITCH_INTERVAL_S: Final = 0.0001
 
 FREEZE_AFTER: Final = 4
 """After this many collections of the garbage collector's middle generation (about 7,000 objects each),
-`freeze_what_lasts` calls `gc.freeze`. After 10, Python would begin a full collection."""
+`freeze_old_objects` calls `gc.freeze`. After 10, Python would begin a full collection."""
 YOUNG_MAX: Final = 10_000
-"""`freeze_what_lasts` runs a collection if the garbage collector's youngest generation has more objects than this."""
+"""`freeze_old_objects` runs a collection if the garbage collector's youngest generation has more objects than this."""
 
 GIVE_BACK_S: Final = 60.0
 """The interval at which `give_memory_back` returns freed memory to the system."""
@@ -116,7 +116,7 @@ def repeating(call: Callable[[], object], *, every_s: float, thread_name: str) -
         thread.join()
 
 
-def freeze_what_lasts() -> None:
+def freeze_old_objects() -> None:
     """Keep full garbage collections short. Call this a few times a second; it is nearly free.
 
     A full collection scans every live container and pauses all threads: 130 ms for a million keys. The objects that

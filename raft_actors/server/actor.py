@@ -27,7 +27,7 @@ from raft_actors.common.process import (
     call_until,
     collect_all,
     end_process,
-    freeze_what_lasts,
+    freeze_old_objects,
     niceness,
     switch_threads_often,
     trim_memory,
@@ -167,7 +167,7 @@ class ProcessPorts:
     def check_process(self, due_s: float) -> None:
         if (stall := self.stalls.check(due_s)).ms >= STALL_MS_MIN and isinstance(link := self.server.link, PeerLink):
             link.report_stall(application_messages.Stalled(ms=stall.ms, cpu_ms=stall.cpu_ms))
-        freeze_what_lasts()
+        freeze_old_objects()
         self.backups.expire()
 
     def end_process(self) -> None:

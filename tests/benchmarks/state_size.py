@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from raft_actors.common.process import freeze_what_lasts
+from raft_actors.common.process import freeze_old_objects
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol import commands, queue_requests, results
 from raft_actors.kv.protocol.encoded import int_value
@@ -88,7 +88,7 @@ class _Server:
         self.machine.begin_entry(self.entry_count, self.stamp_ms)
         answers = self.machine.apply_batch(batch)
         self.entry_s_max = max(self.entry_s_max, time.process_time() - began_s)
-        freeze_what_lasts()
+        freeze_old_objects()
         return answers
 
     def remove_keys(self) -> None:

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import raft_actors
-from raft_actors import analysis, faults, kv, serve
+from raft_actors import addons, analysis, faults, kv, serve
 from raft_actors.addons.durable_actors import store
 from raft_actors.errors import RaftActorsError
 from tests.support.repository.blocks import DOCS
@@ -83,7 +83,7 @@ def documented_errors(package: str) -> Iterator[tuple[str, str]]:
     docstrings = [(package, module.__doc__)]
     for name in module.__all__:
         if name == "Adapter":
-            source = ast.parse(Path(serve.__file__).with_name("adapter.py").read_text())
+            source = ast.parse(Path(addons.__file__).parent.joinpath("serve", "adapter.py").read_text())
             nodes = (each for each in ast.walk(source) if isinstance(each, ast.ClassDef | ast.FunctionDef))
             docstrings += [(each.name, ast.get_docstring(each)) for each in nodes if not each.name.startswith("_")]
         elif not (inspect.ismodule(public := getattr(module, name)) or public in ERRORS.values()):
@@ -146,9 +146,10 @@ def test_durable_actors_need_only_these_names_of_the_store_and_each_has_a_reason
         for alias in node.names
     }
     assert sorted(imported) == sorted(store.__all__)
-    assert re.findall(r'^    "(\w+)",  # \S', door.read_text(), re.MULTILINE) == store.__all__
+    private = [name for name in store.__all__ if name not in (*kv.__all__, *kv.types.__all__)]
+    assert re.findall(r'^    "(\w+)",  # \S', door.read_text(), re.MULTILINE) == private
     assert not [name for name in imported if inspect.ismodule(getattr(store, name))]
-    assert len(imported) <= 90
+    assert len(private) <= 90
 
 
 def test_the_classes_of_aio_are_exported() -> None:

@@ -77,7 +77,10 @@ BROKEN = [
     (rules.unbounded_head_calls, {"kv/lifecycle.py": "task.remote()"}, "task.remote hangs"),
     (
         rules.private_uses_of_the_client,
-        {"kv/client.py": "self._calls = 1", "raft_actors/addons/durable_actors/commit/x.py": "self._store._calls.wait(request)"},
+        {
+            "kv/client.py": "self._calls = 1",
+            "raft_actors/addons/durable_actors/commit/x.py": "self._store._calls.wait(request)",
+        },
         "self._store._calls is private",
     ),
     (rules.missing_docstrings, {"kv/server/x.py": "import json"}, "no module docstring"),

@@ -22,7 +22,6 @@ from raft_actors.addons.durable_actors.calls.instance import DurableInstance
 from raft_actors.addons.durable_actors.calls.methods import MARKS, is_generator, target_of
 from raft_actors.addons.durable_actors.commit.live import LiveObject, live_object_of
 from raft_actors.addons.durable_actors.commit.outgoing import OutgoingItem
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.messages import sending
 from raft_actors.addons.durable_actors.process import probing
 from raft_actors.addons.durable_actors.process.ray_process import is_actor_factory
@@ -38,17 +37,16 @@ from raft_actors.addons.durable_actors.settings import (
     checked_names,
 )
 from raft_actors.addons.durable_actors.state.objects.trials import require_no_trial
-from raft_actors.addons.durable_actors.store import DELAY, checked_rules, run
+from raft_actors.addons.durable_actors.store import DELAY, TypeRule, checked_rules, run
 from raft_actors.addons.durable_actors.wrapping.wrappers import make_durable
 from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import DURATION, checked
 from raft_actors.common.signatures import signature_of
 from raft_actors.errors import ConfigError
-from raft_actors.kv import TypeRule
-from raft_actors.kv.errors import Conflict, UseAio
+from raft_actors.kv.errors import Conflict, DurableActorError, UseAio
 
 if TYPE_CHECKING:
-    from raft_actors.kv.types import AsyncQueue, Queue
+    from raft_actors.addons.durable_actors.store import AsyncQueue, Queue
 
 
 # -- the class --------------------------------------------------------------------------------------------------------

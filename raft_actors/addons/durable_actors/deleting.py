@@ -6,8 +6,8 @@ from raft_actors.addons.durable_actors.admin.inspection import checked_key
 from raft_actors.addons.durable_actors.admin.removal import delete_actor_state
 from raft_actors.addons.durable_actors.entities.caller.handles import delete_entity
 from raft_actors.addons.durable_actors.layout import ENTITIES
+from raft_actors.addons.durable_actors.store import Client
 from raft_actors.common.checks import checked
-from raft_actors.kv import Client
 
 
 @checked()

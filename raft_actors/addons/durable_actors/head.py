@@ -22,8 +22,8 @@ from raft_actors.addons.durable_actors.layout import (
     BLANK_ACTOR_ID,
     damaged,
 )
+from raft_actors.addons.durable_actors.store import Versioned
 from raft_actors.kv.errors import ValueUnreadable
-from raft_actors.kv.types import Versioned
 
 NO_RAY_ACTOR: Final = "e" * 32
 """The actor id in the head of a state that belongs to no Ray actor, such as an entity's."""

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 
+from raft_actors.addons.durable_actors.store import TypeRule
 from raft_actors.common.checks import DAY_S, number, rejection
 from raft_actors.errors import ConfigError
-from raft_actors.kv import TypeRule
 from raft_actors.network.names import check_group
 
 Migration: TypeAlias = Callable[[dict[str, Any], int], dict[str, Any]]

@@ -13,7 +13,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from raft_actors.backends import CRASH_TEST_PREFIX, connecting_in, crash_test_store, reject_in_crash_test
 from raft_actors.client.operation_rows import LAST_OP_ID
@@ -23,8 +23,9 @@ from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.common.clock import TimeLimit
 from raft_actors.kv.calls import Late, LoopWaiter, ThreadWaiter, Waiter, discard_coroutine, run, would_stall_loop
 from raft_actors.kv.client import Client, _rebuild
+from raft_actors.kv.config import Config
 from raft_actors.kv.discovery import TIMEOUT_S as DEFAULT_TIMEOUT_S
-from raft_actors.kv.discovery import connect_again
+from raft_actors.kv.discovery import connect, connect_again
 from raft_actors.kv.errors import BATCH_TOO_LARGE, AnswerMalformed, PickleForbidden, SizeLimitExceeded
 from raft_actors.kv.pickling.bytecode import has_loaded_foreign_code, is_foreign, vocabulary
 from raft_actors.kv.pickling.classes import is_importable
@@ -43,17 +44,19 @@ from raft_actors.kv.pickling.stored_names import (
     set_attributes,
 )
 from raft_actors.kv.pickling.subclasses import PICKLE_METHODS, attributes_of
-from raft_actors.kv.pickling.type_rules import checked_rules, is_compared, reducers_of
+from raft_actors.kv.pickling.type_rules import TypeRule, checked_rules, is_compared, reducers_of, register_types
 from raft_actors.kv.protocol.commands import CALL_KEYS_MAX, ConditionKind, Scanned
-from raft_actors.kv.protocol.conditions import MISSING
-from raft_actors.kv.protocol.encoded import INT64_MAX, Encoded, Versioned
+from raft_actors.kv.protocol.conditions import MISSING, value_of, version_of
+from raft_actors.kv.protocol.encoded import INT64_MAX, Encoded, ValueKind, Versioned
 from raft_actors.kv.protocol.requests import DELAY, key_ttl_ms
 from raft_actors.kv.protocol.results import Committed
 from raft_actors.kv.protocol.values import decode_listed, decode_unchecked
 from raft_actors.kv.protocol.values import encode as encode_value
 from raft_actors.kv.recipes.paged_watch import Batch, PagedWatch
+from raft_actors.kv.recipes.queue import AsyncQueue, Queue
 from raft_actors.kv.recipes.steps import PagedScan
 from raft_actors.kv.recipes.subscription import ReadSubscription
+from raft_actors.kv.recipes.transaction import Transaction
 from raft_actors.kv.recipes.watch import PointInTimeRead
 from raft_actors.kv.recipes.watch_defaults import SILENCE_S
 from raft_actors.kv.stand_ins import StandIn, StoreScope, is_replaced, is_same_store
@@ -61,10 +64,22 @@ from raft_actors.kv.stand_ins import find as find_stand_in
 from raft_actors.kv.stand_ins import scope_of as scope_of_name
 from raft_actors.recording.recorder import Recorder
 
-if TYPE_CHECKING:
-    from raft_actors.kv.recipes.transaction import Transaction
-
 __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
+    # Public names. The packages that export them also export durable actors, so importing those would be a cycle.
+    "AsyncQueue",
+    "Client",
+    "Config",
+    "Encoded",
+    "MISSING",
+    "Queue",
+    "Transaction",
+    "TypeRule",
+    "ValueKind",
+    "Versioned",
+    "connect",
+    "register_types",
+    "value_of",
+    "version_of",
     # The client's settings, which it does not show.
     "timeout_of",  # an actor's waits are as long as its client's
     "DEFAULT_TIMEOUT_S",  # a route reads its plan before it has a caller's timeout

@@ -20,8 +20,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from raft_actors.addons.durable_actors.process.advice import warn_once
-from raft_actors.addons.durable_actors.store import is_same_store
-from raft_actors.kv import Client
+from raft_actors.addons.durable_actors.store import Client, is_same_store
 
 
 @dataclass(frozen=True)

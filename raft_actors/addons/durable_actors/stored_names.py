@@ -24,9 +24,8 @@ from typing import Any, Final
 from raft_actors.addons.durable_actors.lists import List
 from raft_actors.addons.durable_actors.process import actor_internals, placement_groups, ray_objects, ray_process
 from raft_actors.addons.durable_actors.process.ray_objects import DeadHandle
-from raft_actors.addons.durable_actors.store import client_like, unpickle_client
+from raft_actors.addons.durable_actors.store import Client, client_like, unpickle_client
 from raft_actors.addons.durable_actors.store_handles import CollectionHandle, OwnStore, StoreHandle
-from raft_actors.kv import Client
 from raft_actors.network import ray_internals
 
 

@@ -29,10 +29,12 @@ from urllib.parse import quote
 
 from optuna.storages.journal import BaseJournalBackend
 
-from raft_actors import ConfigError, IncompatibleVersion, kv
 from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import checked
 from raft_actors.common.clock import TimeLimit
+from raft_actors.errors import ConfigError, GenerationChanged, IncompatibleVersion, OperationError, SizeLimitExceeded
+from raft_actors.kv.client import Client
+from raft_actors.kv.errors import Conflict, HistoryGone, StoreFull
 
 FORMAT: Final = 1
 ID_DIGITS: Final = 16
@@ -58,8 +60,8 @@ class JournalBackend(BaseJournalBackend):
     """
 
     @checked()
-    def __init__(self, store: kv.Client, name: str = "default", *, timeout_s: float | None = 60.0) -> None:
-        if not all((isinstance(store, kv.Client), isinstance(name, str))):
+    def __init__(self, store: Client, name: str = "default", *, timeout_s: float | None = 60.0) -> None:
+        if not all((isinstance(store, Client), isinstance(name, str))):
             raise ConfigError(
                 f"JournalBackend got store={store!r:.80} and name={name!r:.80}: store must be a client, such as "
                 "kv.connect('jobs'), and name must be a str"
@@ -148,7 +150,7 @@ class JournalBackend(BaseJournalBackend):
         while True:
             try:
                 page = self._records.peek(start_after=max(0, last - 1), limit=PAGE_RECORDS, timeout_s=self._timeout_s)
-            except kv.errors.GenerationChanged:
+            except GenerationChanged:
                 continue  # reading the page again shows whether the restore has lost records
             self._require_history(holds=not last or last in page)
             yield from ((number, item) for number, item in page.items() if number != last)
@@ -197,7 +199,7 @@ class JournalBackend(BaseJournalBackend):
         if not holds:
             self._is_outdated = True
         if self._is_outdated:
-            raise kv.HistoryGone(
+            raise HistoryGone(
                 f"the journal {self._name!r} has lost records that this backend has read or written, because the store "
                 "was restored or the journal deleted. Trial numbers may now name other trials: make a new "
                 "JournalBackend and JournalStorage, and load the study again"
@@ -212,13 +214,13 @@ class JournalBackend(BaseJournalBackend):
         while unknown is None or not limit.has_passed:
             try:
                 return self._write(key, text, after, limit)
-            except kv.OperationError as failure:
+            except OperationError as failure:
                 if failure.outcome == "unknown":
                     unknown = failure
                     continue
                 # The parts already written would keep the store full.
-                if unknown is None and isinstance(failure, kv.StoreFull):
-                    with contextlib.suppress(kv.OperationError):
+                if unknown is None and isinstance(failure, StoreFull):
+                    with contextlib.suppress(OperationError):
                         self._store.delete_prefix(f"{self._path}/{key}/", timeout_s=limit.next_timeout_s)
                 raise unknown or failure from None  # a rejection says nothing about the earlier attempt
         raise unknown
@@ -228,7 +230,7 @@ class JournalBackend(BaseJournalBackend):
         head = {"format": FORMAT, "id": key[:ID_DIGITS], "after": after}
         try:
             item = self._store.encode({**head, "json": text})
-        except kv.errors.SizeLimitExceeded as rejection:
+        except SizeLimitExceeded as rejection:
             self._write_in_parts(key, text, head, rejection.size_bytes_max, limit)
         else:
             self._records.put(item, key=key, timeout=limit.next_timeout_s)
@@ -248,7 +250,7 @@ class JournalBackend(BaseJournalBackend):
                 count = self._store.count(prefix, consistency="linearizable", timeout_s=limit.next_timeout_s)
                 self._require_history(holds=has_last and count == len(starts))
                 t.enqueue(self._records, {**head, "key": key, "parts": len(starts)}, key=key)
-        except kv.Conflict:
+        except Conflict:
             self._require_history(holds=False)
 
     def __reduce__(self) -> tuple[Any, ...]:

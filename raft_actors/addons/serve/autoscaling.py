@@ -12,12 +12,13 @@ import threading
 import time
 from typing import Any, Final
 
-from raft_actors import kv
 from raft_actors.addons.serve.config import DAY_S, seconds_between
 from raft_actors.addons.serve.task_records import store_queue_name
 from raft_actors.common.checks import checked
 from raft_actors.common.failures import Failures
 from raft_actors.common.process import start_daemon
+from raft_actors.kv.discovery import connect
+from raft_actors.kv.recipes.queue import Queue
 
 STALE_S: Final = 10.0
 """If a poll is overdue by this many seconds, the queue's length is treated as unknown."""
@@ -55,7 +56,7 @@ class QueueLengthPolicy:
         self._store_name = store
         self._interval_s = poll_interval_s
         self._failures = Failures(f"queue={queue_name}")
-        self._queue: kv.types.Queue | None = None
+        self._queue: Queue | None = None
         self._polling: threading.Thread | None = None
         self._poll_at_s = -math.inf
         self._reading = 0, -math.inf
@@ -80,6 +81,6 @@ class QueueLengthPolicy:
     def _poll(self) -> None:
         with self._failures.attempt("the autoscaling policy cannot read the queue's length"):
             if self._queue is None:
-                self._queue = kv.connect(self._store_name).queue(store_queue_name(self._queue_name))
+                self._queue = connect(self._store_name).queue(store_queue_name(self._queue_name))
             state = self._queue.state(limit=0)
             self._reading = state.waiting + state.claimed, time.monotonic() + self._interval_s + STALE_S

@@ -19,8 +19,14 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raft_actors import kv
-from raft_actors.errors import ServiceUnavailable
+from raft_actors.errors import OperationError, ServiceUnavailable
+from raft_actors.kv.client import AsyncClient
+from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.protocol.requests import LeaseToken
+from raft_actors.kv.protocol.values import decode
+from raft_actors.kv.recipes.claim import AsyncBatchClaim
+from raft_actors.kv.recipes.queue import AsyncQueue
+from raft_actors.kv.recipes.transaction import AsyncTransaction
 
 COMMIT_S: Final = 3600.0
 """Seconds that a commit waits during an outage. If the commit times out, the claim is lost and the task runs again."""
@@ -28,7 +34,7 @@ GATHER_STEPS: Final = 4
 GATHER_STEP_S: Final = 0.001
 """A commit waits at most `GATHER_STEPS` steps of this many seconds, while further tasks of its claim keep ending."""
 
-Writes: TypeAlias = Callable[[kv.AsyncTransaction], None]
+Writes: TypeAlias = Callable[[AsyncTransaction], None]
 """Adds a task's writes to a transaction. May be called more than once."""
 
 
@@ -60,7 +66,7 @@ class ClaimedItem:
     def value(self) -> Any:
         """Decodes the item's value. Raises `ValueUnreadable`."""
         self._was_read = True
-        return kv.decode(self._batch.encoded[self._position], self._batch.allow_pickle)
+        return decode(self._batch.encoded[self._position], self._batch.allow_pickle)
 
     @property
     def is_shared(self) -> bool:
@@ -80,7 +86,7 @@ class ClaimedItem:
         """Like `release`, but does not wait for the batch's other tasks: if there are any, the item is replaced by a
         new one, in one commit with `writes`. Raises the errors of that commit."""
 
-        def replace_item(t: kv.AsyncTransaction) -> None:
+        def replace_item(t: AsyncTransaction) -> None:
             writes(t)
             t.enqueue(self._batch.queue, self._batch.encoded[self._position], key=self.key, delay_s=delay_s)
 
@@ -89,7 +95,7 @@ class ClaimedItem:
         await self.release(delay_s=delay_s, error=error)
 
 
-def may_be_shared(claim: kv.types.AsyncBatchClaim) -> bool:
+def may_be_shared(claim: AsyncBatchClaim) -> bool:
     """Whether these items may stay in one claim: there is only one, or each has a key and is on its first try.
 
     A shared claim removes an item by its key. And it requeues an item by enqueuing a new one, which would lose the
@@ -101,12 +107,10 @@ def may_be_shared(claim: kv.types.AsyncBatchClaim) -> bool:
 class TaskBatch:
     """The items of one claim. Only the consumer's event loop uses it. See `may_be_shared`."""
 
-    def __init__(
-        self, store: kv.AsyncClient, queue: kv.types.AsyncQueue, claim: kv.types.AsyncBatchClaim, *, allow_pickle: bool
-    ) -> None:
+    def __init__(self, store: AsyncClient, queue: AsyncQueue, claim: AsyncBatchClaim, *, allow_pickle: bool) -> None:
         self.queue: Final = queue
         self.claim: Final = claim
-        self.fence: Final = kv.types.LeaseToken(claim.group, claim.id)
+        self.fence: Final = LeaseToken(claim.group, claim.id)
         """The claim's id as a fence, which only the store judges. With the claim object itself as the fence, the local
         clock would end the claim during an outage."""
         self.allow_pickle: Final = allow_pickle
@@ -122,7 +126,7 @@ class TaskBatch:
         self._committing: asyncio.Task[None] | None = None
 
     @cached_property
-    def encoded(self) -> list[kv.types.Encoded]:
+    def encoded(self) -> list[Encoded]:
         return self.claim.encoded
 
     def has_others(self, item: ClaimedItem) -> bool:
@@ -164,7 +168,7 @@ class TaskBatch:
         try:
             await self._commit(removals)
         except Exception as failure:
-            is_rejection = isinstance(failure, kv.OperationError) and failure.outcome == "not_done"
+            is_rejection = isinstance(failure, OperationError) and failure.outcome == "not_done"
             if len(removals) > 1 and is_rejection and not isinstance(failure, ServiceUnavailable):
                 await self._commit_or_split(removals[: len(removals) // 2])
                 await self._commit_or_split(removals[len(removals) // 2 :])

@@ -18,7 +18,6 @@ from concurrent.futures import Future, InvalidStateError
 from contextvars import Context
 from typing import Final, NoReturn
 
-from raft_actors import kv
 from raft_actors.addons.serve.batches import ClaimedItem, TaskBatch, may_be_shared
 from raft_actors.addons.serve.errors import TaskFailed
 from raft_actors.addons.serve.handlers import Handlers
@@ -28,6 +27,8 @@ from raft_actors.addons.serve.task_records import consumers_prefix, describe
 from raft_actors.addons.serve.tasks import Tasks, queue_of
 from raft_actors.common.failures import Failures
 from raft_actors.errors import DaemonFailed, RaftActorsError
+from raft_actors.kv.recipes.claim import AsyncBatchClaim
+from raft_actors.kv.recipes.queue import AsyncQueue
 
 WAIT_S: Final = 30.0
 """Seconds that one claim waits for a task."""
@@ -137,7 +138,7 @@ class Consumer:
             with contextlib.suppress(RaftActorsError):
                 await store.delete(self._report_key, timeout_s=FAREWELL_S)
 
-    async def _claim(self, context: ConsumerContext, queue: kv.types.AsyncQueue, group: asyncio.TaskGroup) -> NoReturn:
+    async def _claim(self, context: ConsumerContext, queue: AsyncQueue, group: asyncio.TaskGroup) -> NoReturn:
         """Claims as many tasks as there are free slots, and starts them. Cancelling this coroutine interrupts the wait
         for tasks, but not a running task."""
         allow_pickle = self._config.adapter_config.allow_pickle
@@ -158,7 +159,7 @@ class Consumer:
                 occupied.add(group.create_task(_occupy_slot(*self._start(context, item))))
             del claim, item  # an idle consumer must not keep arguments alive
 
-    async def _claim_up_to(self, count: int, queue: kv.types.AsyncQueue) -> kv.types.AsyncBatchClaim | None:
+    async def _claim_up_to(self, count: int, queue: AsyncQueue) -> AsyncBatchClaim | None:
         ttl_s = self._config.adapter_config.ttl_s
         return await with_retries(
             self._failures,

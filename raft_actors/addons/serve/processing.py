@@ -46,7 +46,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from raft_actors import kv
 from raft_actors.addons.serve.batches import COMMIT_S, ClaimedItem
 from raft_actors.addons.serve.config import QueueConfig
 from raft_actors.addons.serve.errors import TaskFailed, TaskUnprocessable
@@ -56,7 +55,10 @@ from raft_actors.addons.serve.task_records import TaskRecord, describe, task_key
 from raft_actors.addons.serve.tasks import add_tasks, new_record, new_task_id
 from raft_actors.common.failures import Failures
 from raft_actors.common.retry import Backoff
-from raft_actors.errors import RaftActorsError, ServiceUnavailable
+from raft_actors.errors import OperationError, RaftActorsError, ServiceUnavailable, SizeLimitExceeded
+from raft_actors.kv.client import AsyncClient
+from raft_actors.kv.errors import ClaimLost, Full, LeaseEnded, NotHeld, StoreFull, ValueUnreadable, VersionMismatch
+from raft_actors.kv.recipes.transaction import AsyncTransaction
 
 LOG: Final = logging.getLogger("raft_actors.serve")
 
@@ -87,7 +89,7 @@ class ConsumerContext:
     """What the tasks of one consumer share."""
 
     config: QueueConfig
-    store: kv.AsyncClient
+    store: AsyncClient
     handlers: Handlers
     failures: Failures
     is_stopping: Callable[[], bool]
@@ -129,7 +131,7 @@ class ClaimedTask:
         try:
             if not await self._attempt(is_alone=False):
                 await self._attempt(is_alone=True)
-        except (kv.LeaseEnded, kv.NotHeld) as loss:
+        except (LeaseEnded, NotHeld) as loss:
             await self._report_loss(loss)
         except Exception as failure:
             LOG.exception(
@@ -203,7 +205,7 @@ class ClaimedTask:
             return await self._abandon()
         try:
             args, kwargs = self._item.value
-        except kv.errors.ValueUnreadable as failure:
+        except ValueUnreadable as failure:
             return await self._reject(f"the task's arguments cannot be read by this consumer: {failure}")
         self.call = self._context.handlers.call(self._record.name, args, kwargs, self._store._calls)
         end = await self._wait_for(self.call)
@@ -264,13 +266,13 @@ class ClaimedTask:
         while True:
             try:
                 return await self._item.requeue(self._keep_record, delay_s=delay_s, error=error)
-            except kv.OperationError as failure:  # the item is still in the claim, or has left it by a revocation
-                if not isinstance(failure, kv.StoreFull | ServiceUnavailable) or self._context.is_stopping():
+            except OperationError as failure:  # the item is still in the claim, or has left it by a revocation
+                if not isinstance(failure, StoreFull | ServiceUnavailable) or self._context.is_stopping():
                     return await self._item.release(delay_s=delay_s, error=error)
             await asyncio.sleep(backoff.next_pause())
             delay_s = max(0.0, began_s + pause_s - time.monotonic())
 
-    def _keep_record(self, t: kv.AsyncTransaction) -> None:
+    def _keep_record(self, t: AsyncTransaction) -> None:
         """Makes the commit depend on the record, so that it does not bring back the item of a revoked task."""
         t.put(self._key, self._record.stored(), if_version=self._version)
 
@@ -281,7 +283,7 @@ class ClaimedTask:
         async def update() -> bool:
             while self._record.status == "PENDING":
                 self._require_own_record()
-                with contextlib.suppress(kv.VersionMismatch):
+                with contextlib.suppress(VersionMismatch):
                     record = replace(self._record, **changes)
                     self._version = await self._store.put(
                         self._key, record.stored(), if_version=self._version, fence=self._item.fence, timeout_s=COMMIT_S
@@ -306,7 +308,7 @@ class ClaimedTask:
     async def _succeed(self, result: Any) -> None:
         try:
             record = self._record.succeeded(result, self._store)
-        except kv.OperationError as rejection:  # a retry would repeat the work, and fail in the same way
+        except OperationError as rejection:  # a retry would repeat the work, and fail in the same way
             return await self._fail(rejection)
         await self._finish(record)
 
@@ -328,7 +330,7 @@ class ClaimedTask:
         """Returns the arguments as text for a dead letter. If the item was claimed far more often than a task may run,
         the arguments are not unpickled, because unpickling them may be what crashes the replicas."""
         if self._item.tries <= 2 * self._config.runs_max:
-            with contextlib.suppress(kv.errors.ValueUnreadable):
+            with contextlib.suppress(ValueUnreadable):
                 match self._item.value:
                     case [args, kwargs]:
                         return text_of(args), text_of(kwargs)
@@ -347,7 +349,7 @@ class ClaimedTask:
         async def finish() -> TaskRecord:
             try:
                 return await self._commit_end(ended, letter)
-            except (kv.StoreFull, kv.Full, kv.errors.SizeLimitExceeded) as rejection:
+            except (StoreFull, Full, SizeLimitExceeded) as rejection:
                 if rejection.retryable and self._context.shortage.may_wait(time.monotonic()):
                     raise  # `_retrying` calls `finish` again
                 LOG.error(
@@ -369,12 +371,12 @@ class ClaimedTask:
             self._require_own_record()
             if self._record.status != "PENDING":
                 ended, letter = self._record, None
-            with contextlib.suppress(kv.VersionMismatch):
+            with contextlib.suppress(VersionMismatch):
                 await self._item.remove(partial(self._write_end, ended, letter))
                 return ended
             await self._read()
 
-    def _write_end(self, ended: TaskRecord, letter: _DeadLetter | None, t: kv.AsyncTransaction) -> None:
+    def _write_end(self, ended: TaskRecord, letter: _DeadLetter | None, t: AsyncTransaction) -> None:
         t.put(self._key, ended.stored(), if_version=self._version, ttl_s=self._config.adapter_config.result_ttl_s)
         if letter is not None and letter.queue_name:
             add_tasks(t, self._store, letter.queue_name, new_record(ended.name), {new_task_id(): [letter.args, {}]})
@@ -383,7 +385,7 @@ class ClaimedTask:
         """Raises `ClaimLost` if the record has expired or been replaced. A shared claim continues after a task is
         revoked, so its fence would not keep this run from overwriting a new task with the same id."""
         if len(self._creation_times) > 1:
-            raise kv.ClaimLost(
+            raise ClaimLost(
                 "the task was revoked and has expired, so the result of this run is dropped: nothing needs to be done",
                 outcome="not_done",
             )

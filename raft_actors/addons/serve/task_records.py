@@ -21,9 +21,12 @@ from dataclasses import dataclass, fields, replace
 from typing import Any, Final, Literal, Self, TypeAlias
 from urllib.parse import quote
 
-from raft_actors import kv
 from raft_actors.addons.serve.errors import ResultDropped, TaskFailed
-from raft_actors.errors import IncompatibleVersion
+from raft_actors.errors import IncompatibleVersion, OperationError
+from raft_actors.kv.client import AsyncClient
+from raft_actors.kv.errors import ValueUnreadable
+from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.protocol.values import decode
 from raft_actors.network.names import shell_command
 
 FORMAT: Final = 1
@@ -99,19 +102,19 @@ class TaskRecord:
             del stored["time_limit_s"]
         return stored
 
-    def succeeded(self, result: Any, store: kv.AsyncClient) -> Self:
+    def succeeded(self, result: Any, store: AsyncClient) -> Self:
         """Returns the record with this result. Raises the errors of `store.encode`."""
         return self._with(result, store, status="SUCCESS")
 
-    def failed(self, failure: BaseException, store: kv.AsyncClient) -> Self:
+    def failed(self, failure: BaseException, store: AsyncClient) -> Self:
         """Returns the record with this exception, or with its text alone if the store cannot hold it."""
         record = replace(self, status="FAILURE", error=describe(failure))
         try:
             return record._with(failure, store)
-        except kv.OperationError:
+        except OperationError:
             return record
 
-    def _with(self, result: Any, store: kv.AsyncClient, **changes: Any) -> Self:
+    def _with(self, result: Any, store: AsyncClient, **changes: Any) -> Self:
         record = replace(self, result=store.encode(result).data, **changes)
         store.encode(record.stored())  # the result may fit by itself, but not together with the other fields
         return record
@@ -130,8 +133,8 @@ class TaskRecord:
             )
         stand_in = None if self.error is None else TaskFailed(self.error)
         try:
-            return stand_in if self.result is None else kv.decode(kv.types.Encoded(self.result), allow_pickle)
-        except kv.errors.ValueUnreadable:
+            return stand_in if self.result is None else decode(Encoded(self.result), allow_pickle)
+        except ValueUnreadable:
             if stand_in is None:
                 raise
             return stand_in

@@ -14,7 +14,6 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from raft_actors import kv
 from raft_actors.addons.serve.config import YEAR_S, QueueConfig
 from raft_actors.addons.serve.task_records import (
     TaskRecord,
@@ -25,8 +24,13 @@ from raft_actors.addons.serve.task_records import (
     task_keys,
 )
 from raft_actors.common.checks import checked, number
-from raft_actors.errors import AlreadyExists, NotFound
+from raft_actors.errors import AlreadyExists, NotFound, OperationError
+from raft_actors.kv import discovery
+from raft_actors.kv.client import AsyncClient
+from raft_actors.kv.errors import ArgumentTooLarge, InvalidArgument
 from raft_actors.kv.protocol.requests import DELAY
+from raft_actors.kv.recipes.queue import AsyncQueue
+from raft_actors.kv.recipes.transaction import AsyncTransaction
 
 CLAIMS_MAX: Final = 255
 """The `tries` of every task queue, the most that a store allows. The consumer counts runs itself, and stops sooner."""
@@ -42,7 +46,7 @@ class _Found(NamedTuple):
     record: TaskRecord
 
 
-RUN_LIMIT: Final = number(f"seconds from 0.001 to {YEAR_S:,}", lambda s: 0.001 <= s <= YEAR_S, kv.InvalidArgument)
+RUN_LIMIT: Final = number(f"seconds from 0.001 to {YEAR_S:,}", lambda s: 0.001 <= s <= YEAR_S, InvalidArgument)
 """The range of a task's `time_limit`."""
 
 
@@ -51,14 +55,14 @@ class Tasks:
 
     def __init__(self, config: QueueConfig) -> None:
         self.config: Final = config
-        self._store: kv.AsyncClient | None = None
+        self._store: AsyncClient | None = None
 
-    async def connect(self) -> kv.AsyncClient:
+    async def connect(self) -> AsyncClient:
         """Returns the store. Raises the errors of `kv.connect`."""
         if self._store is None:
             own = self.config.adapter_config
             client = await asyncio.to_thread(
-                kv.connect,
+                discovery.connect,
                 own.store,
                 connect_timeout_s=own.timeout_s,
                 timeout_s=own.timeout_s,
@@ -85,7 +89,7 @@ class Tasks:
         arguments = {chosen_id: [list(args or ()), dict(kwargs or {})]}
         try:
             return chosen_id, await self._add(name, arguments, countdown, time_limit, has_own_ids=task_id is not None)
-        except kv.OperationError as failure:
+        except OperationError as failure:
             if failure.outcome == "unknown":
                 failure.details["task_id"] = chosen_id
                 failure.add_note(
@@ -112,7 +116,7 @@ class Tasks:
         arguments = {task_id: [list(each), dict(kwargs or {})] for task_id, each in zip(ids, calls, strict=True)}
         try:
             return ids, await self._add(name, arguments, countdown, time_limit, has_own_ids=task_ids is not None)
-        except kv.OperationError as failure:
+        except OperationError as failure:
             if failure.outcome == "unknown":
                 failure.details["task_ids"] = ids
                 failure.add_note(
@@ -137,7 +141,7 @@ class Tasks:
         time_limit_s = None if time_limit is None else float(time_limit)
         store, queue_name = await self.connect(), self.config.queue_name
 
-        async def add(t: kv.AsyncTransaction) -> TaskRecord:
+        async def add(t: AsyncTransaction) -> TaskRecord:
             if has_own_ids:
                 id_by_key = {key: task_id for task_id in arguments for key in task_keys(queue_name, task_id)}
                 for key, stored in (await t.get_many(id_by_key)).items():
@@ -169,7 +173,7 @@ class Tasks:
         """Returns whether the task was pending. One commit ends the task and removes its item, even a claimed one."""
         store = await self.connect()
 
-        async def revoke(t: kv.AsyncTransaction) -> bool:
+        async def revoke(t: AsyncTransaction) -> bool:
             found = await self._find(t, task_id)
             if found is None or found.record.status != "PENDING":
                 return False
@@ -184,7 +188,7 @@ class Tasks:
 
         return await store.transact(revoke)
 
-    async def _find(self, reader: kv.AsyncClient | kv.AsyncTransaction, task_id: str) -> _Found | None:
+    async def _find(self, reader: AsyncClient | AsyncTransaction, task_id: str) -> _Found | None:
         stored = await reader.get_many(task_keys(self.config.queue_name, _checked_id(task_id)))
         return next((_Found(key, TaskRecord.from_stored(each)) for key, each in stored.items()), None)
 
@@ -203,7 +207,7 @@ def new_task_id() -> str:
     return str(uuid.uuid4())
 
 
-def queue_of(store: kv.AsyncClient, queue_name: str) -> kv.types.AsyncQueue:
+def queue_of(store: AsyncClient, queue_name: str) -> AsyncQueue:
     return store.queue(store_queue_name(queue_name), tries=CLAIMS_MAX)
 
 
@@ -213,8 +217,8 @@ def new_record(name: str, time_limit_s: float | None = None) -> TaskRecord:
 
 
 def add_tasks(
-    t: kv.AsyncTransaction,
-    store: kv.AsyncClient,
+    t: AsyncTransaction,
+    store: AsyncClient,
     queue_name: str,
     record: TaskRecord,
     arguments: Mapping[str, list[Any]],
@@ -230,14 +234,14 @@ def add_tasks(
 
 def _checked_id(task_id: object) -> str:
     if not isinstance(task_id, str):
-        raise kv.InvalidArgument(f"a task's id is a str, not a {type(task_id).__name__}: pass `task.id`")
+        raise InvalidArgument(f"a task's id is a str, not a {type(task_id).__name__}: pass `task.id`")
     return task_id
 
 
 def _checked_ids(task_ids: object, count: int) -> list[str]:
     ids = [*map(_checked_id, task_ids)] if isinstance(task_ids, list | tuple) else None
     if ids is None or len(ids) != count or len(set(ids)) != count:
-        raise kv.InvalidArgument(f"task_ids must be a list of {count:,} different ids: give one for each item of args")
+        raise InvalidArgument(f"task_ids must be a list of {count:,} different ids: give one for each item of args")
     return ids
 
 
@@ -245,9 +249,9 @@ def checked_calls(args: object) -> list[Sequence[Any]]:
     """Returns the `args` of `enqueue_many` as a list. Raises `InvalidArgument`."""
     calls = [*islice(args, TASKS_AT_ONCE_MAX + 1)] if isinstance(args, Iterable) else None
     if calls is None or not all(isinstance(each, list | tuple) for each in calls):
-        raise kv.InvalidArgument("args must have a list or a tuple for each task: pass args=[[x] for x in values]")
+        raise InvalidArgument("args must have a list or a tuple for each task: pass args=[[x] for x in values]")
     if len(calls) > TASKS_AT_ONCE_MAX:
-        raise kv.errors.ArgumentTooLarge(
+        raise ArgumentTooLarge(
             f"one call enqueues at most {TASKS_AT_ONCE_MAX:,} tasks, and nothing was enqueued: split the tasks among "
             "several calls"
         )
@@ -256,13 +260,13 @@ def checked_calls(args: object) -> list[Sequence[Any]]:
 
 def _require_call(name: object, args: object, kwargs: object, unknown: Mapping[str, Any]) -> None:
     if not isinstance(name, str):
-        raise kv.InvalidArgument(f"a task's name is a str, not a {type(name).__name__}: pass its handler's name")
+        raise InvalidArgument(f"a task's name is a str, not a {type(name).__name__}: pass its handler's name")
     if len(name) > NAME_CHARACTERS_MAX:
-        raise kv.InvalidArgument(
+        raise InvalidArgument(
             f"a task's name has at most {NAME_CHARACTERS_MAX:,} characters, but this name has {len(name):,}: use the "
             "handler's name, and pass data in args"
         )
     if not isinstance(args, list | tuple | None) or not isinstance(kwargs, Mapping | None):
-        raise kv.InvalidArgument("args must be a list or a tuple, and kwargs a dict: pass one argument as args=[value]")
+        raise InvalidArgument("args must be a list or a tuple, and kwargs a dict: pass one argument as args=[value]")
     if unknown:
-        raise kv.InvalidArgument(f"a task has no option {next(iter(unknown))!r}: use task_id, countdown or time_limit")
+        raise InvalidArgument(f"a task has no option {next(iter(unknown))!r}: use task_id, countdown or time_limit")

@@ -11,7 +11,7 @@ import time
 from contextlib import closing
 from functools import partial
 
-from raft_actors.common.process import StallGauge, freeze_what_lasts
+from raft_actors.common.process import StallGauge, freeze_old_objects
 from raft_actors.peer.daemons.queues import Queues
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.event_journal import EventJournal
@@ -44,4 +44,4 @@ def _tick(timers: PeerTimers, stalls: StallGauge, journal: EventJournal, engine:
         journal.note(STALL, {"process": "peer", **stall._asdict()})
     timers.begin_tick(time.monotonic())
     engine.tick()
-    freeze_what_lasts()
+    freeze_old_objects()

@@ -108,7 +108,9 @@ def _answer(name: str, original: Callable[..., Any], /, *arguments: Any, **optio
     _trampoline, *callers = islice(_callers(), NEAR_FRAMES)
     if name == "ray.is_initialized" and _WORKS_WITHOUT_RAY.match(callers[0]):
         return False
-    if next((each for each in callers if not each.startswith("ray.")), "").startswith("raft_actors.addons.durable_actors."):
+    if next((each for each in callers if not each.startswith("ray.")), "").startswith(
+        "raft_actors.addons.durable_actors."
+    ):
         reject("a durable actor or entity", DURABLE)
     if internals.SIMULATED_CALLS.problem() is not None:
         reject(name)

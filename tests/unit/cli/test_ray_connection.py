@@ -169,7 +169,7 @@ class TestTokens:
     def test_token_source_finds_a_kubernetes_service_account(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(ray_connection, "OF_THE_POD", tmp_path / "token")
+        monkeypatch.setattr(ray_connection, "SERVICE_ACCOUNT_TOKEN", tmp_path / "token")
         assert token_source({"RAY_ENABLE_K8S_TOKEN_AUTH": "true"}, tmp_path) is None
         (tmp_path / "token").write_text("sesame")
         assert token_source({"RAY_ENABLE_K8S_TOKEN_AUTH": "true"}, tmp_path) == tmp_path / "token"

@@ -72,7 +72,7 @@ def test_a_state_that_is_overwritten_does_not_stay_in_the_young_generation(monke
     for number in range(len(state)):
         state[number] = [number]
         if number % 1_000 == 0:
-            process.freeze_what_lasts()
+            process.freeze_old_objects()
     assert len(gc.get_objects(generation=0)) < 2 * process.YOUNG_MAX
 
 
@@ -99,7 +99,7 @@ def test_counting_the_young_objects_does_not_disturb_a_thread_that_builds_a_tupl
             built = thread.submit(tuple, items())
             assert is_building.wait(LONG_S)
             sys.setprofile(switch_threads)
-            process.freeze_what_lasts()
+            process.freeze_old_objects()
             sys.setprofile(None)
             may_end.set()
     finally:

@@ -30,7 +30,7 @@ def context(monkeypatch: pytest.MonkeyPatch) -> Iterator[Context]:
     monkeypatch.setattr(actor_module.PeerEnd, "watch", lambda _, *watched: context.watched.append(watched[:2]))
     monkeypatch.setattr(actor_module, "BEGIN_TIMES", 0)  # no thread is left behind
     # a real freeze or unfreeze would affect all of pytest's objects
-    monkeypatch.setattr(actor_module, "freeze_what_lasts", lambda: None)
+    monkeypatch.setattr(actor_module, "freeze_old_objects", lambda: None)
     monkeypatch.setattr(actor_module, "collect_all", gc.collect)
     monkeypatch.setattr(actor_module, "end_process", context.ended.set)
     yield context

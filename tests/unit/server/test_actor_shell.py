@@ -178,7 +178,7 @@ class TestFailuresThatRepeat:
 
     def test_a_failing_timer_is_reported(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(server_module, "IDLE_S", 0.001)
-        monkeypatch.setattr(actor_module, "freeze_what_lasts", self.planted)
+        monkeypatch.setattr(actor_module, "freeze_old_objects", self.planted)
         self.reported("a task of its server fails: PermissionError: planted")
 
 

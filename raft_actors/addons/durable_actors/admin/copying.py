@@ -34,7 +34,6 @@ from raft_actors.addons.durable_actors.admin.inspection import checked_key, is_c
 from raft_actors.addons.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
 from raft_actors.addons.durable_actors.commit.reading import read_manifest
 from raft_actors.addons.durable_actors.commit.staging import in_batches
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.head import RELEASED, ActorHead, head_from_outside, is_marked
 from raft_actors.addons.durable_actors.layout import (
     KEYS_AT_ONCE,
@@ -49,6 +48,8 @@ from raft_actors.addons.durable_actors.layout import (
 )
 from raft_actors.addons.durable_actors.process import ray_process
 from raft_actors.addons.durable_actors.store import (
+    MISSING,
+    Client,
     Expiring,
     add_changes,
     read_at_one_moment,
@@ -57,8 +58,14 @@ from raft_actors.addons.durable_actors.store import (
 )
 from raft_actors.common.checks import checked
 from raft_actors.errors import NotFound, OperationError
-from raft_actors.kv import MISSING, Client
-from raft_actors.kv.errors import Conflict, HistoryGone, InvalidArgument, SizeLimitExceeded, StoreFull
+from raft_actors.kv.errors import (
+    Conflict,
+    DurableActorError,
+    HistoryGone,
+    InvalidArgument,
+    SizeLimitExceeded,
+    StoreFull,
+)
 from raft_actors.network.names import shell_command
 
 ATTEMPTS: Final = 5

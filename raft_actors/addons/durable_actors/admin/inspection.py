@@ -22,11 +22,10 @@ from raft_actors.addons.durable_actors.lists import inner_table
 from raft_actors.addons.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.addons.durable_actors.state.objects.missing_classes import readable_attributes
 from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.addons.durable_actors.store import allows_pickle
+from raft_actors.addons.durable_actors.store import Client, allows_pickle
 from raft_actors.addons.durable_actors.store_handles import OwnStore
 from raft_actors.common.checks import checked
 from raft_actors.errors import NotFound
-from raft_actors.kv import Client
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.network.names import shell_command
 

@@ -55,12 +55,11 @@ from raft_actors.addons.durable_actors.messages.schedule import OVERDUE_MS
 from raft_actors.addons.durable_actors.messages.stored import StoredMessage, is_failed_message, target_of_message
 from raft_actors.addons.durable_actors.process.actor_internals import actor_rows
 from raft_actors.addons.durable_actors.state.changes.tracker import read_index
-from raft_actors.addons.durable_actors.store import find_stand_in, measure, time_of_day_ms
+from raft_actors.addons.durable_actors.store import Client, Versioned, find_stand_in, measure, time_of_day_ms
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.common.checks import checked
 from raft_actors.common.clock import TimeLimit
 from raft_actors.errors import HeadUnreachable, UnsupportedEnvironment
-from raft_actors.kv import USE_DEFAULT, Client
-from raft_actors.kv.types import UseDefault, Versioned
 from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.ray_internals import ActorTableRow
 

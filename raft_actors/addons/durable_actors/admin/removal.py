@@ -27,8 +27,7 @@ from raft_actors.addons.durable_actors.commit.staging import in_batches
 from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes
 from raft_actors.addons.durable_actors.messages.stored import StoredMessage
 from raft_actors.addons.durable_actors.process.advice import LOG
-from raft_actors.addons.durable_actors.store import connect_again, unreserved
-from raft_actors.kv import MISSING, Client, version_of
+from raft_actors.addons.durable_actors.store import MISSING, Client, connect_again, unreserved, version_of
 from raft_actors.kv.errors import Conflict
 
 DELETION_ATTEMPTS: Final = 10

@@ -32,6 +32,9 @@ from raft_actors.addons.durable_actors.messages.stored import (
 )
 from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.addons.durable_actors.store import (
+    MISSING,
+    Client,
+    Encoded,
     EncodedCommit,
     allows_pickle,
     decode_listed,
@@ -39,11 +42,10 @@ from raft_actors.addons.durable_actors.store import (
     time_of_day_ms,
 )
 from raft_actors.addons.durable_actors.store_handles import OwnStore
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.common.checks import checked
 from raft_actors.errors import NotFound, OperationError
-from raft_actors.kv import MISSING, USE_DEFAULT, Client
 from raft_actors.kv.errors import Conflict, InvalidArgument
-from raft_actors.kv.types import Encoded, UseDefault
 from raft_actors.network.names import shell_command
 
 ATTEMPTS: Final = 10

@@ -26,11 +26,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
-from raft_actors.addons.durable_actors.errors import Interrupted
 from raft_actors.addons.durable_actors.records import RecordedEnding
 from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.addons.durable_actors.scheduling.call_errors import interrupted_stream
 from raft_actors.addons.durable_actors.scheduling.endings import BodyEnding
+from raft_actors.kv.errors import Interrupted
 
 RecordLoss: TypeAlias = Literal["expired", "deleted"] | None
 """How the record of an earlier run may have been lost.

@@ -35,7 +35,7 @@ from raft_actors.addons.durable_actors.calls import watchdog
 from raft_actors.addons.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
 from raft_actors.addons.durable_actors.commit.live import LiveObject
 from raft_actors.addons.durable_actors.commit.owner import OUTAGES
-from raft_actors.addons.durable_actors.errors import ActorReplaced, DurableActorError, StateRejected
+from raft_actors.addons.durable_actors.errors import StateRejected
 from raft_actors.addons.durable_actors.layout import UNNAMED_OBJECTS
 from raft_actors.addons.durable_actors.monitoring.monitor import ActorMonitor
 from raft_actors.addons.durable_actors.process.advice import LOG, log_error
@@ -49,6 +49,7 @@ from raft_actors.addons.durable_actors.start.dependencies import Dependencies
 from raft_actors.addons.durable_actors.start.starting import ClassFailed, Construction, ObjectBuilder
 from raft_actors.addons.durable_actors.store import scope_of
 from raft_actors.errors import RaftActorsError, Superseded, UnknownStore
+from raft_actors.kv.errors import ActorReplaced, DurableActorError
 
 REBUILD_S: Final = 1.0
 """Seconds between the timer's attempts to build an object, if no call does so."""

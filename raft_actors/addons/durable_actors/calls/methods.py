@@ -29,11 +29,11 @@ from raft_actors.addons.durable_actors.calls import nested
 from raft_actors.addons.durable_actors.calls.generators import AsyncItems, SyncItems
 from raft_actors.addons.durable_actors.calls.instance import DurableInstance
 from raft_actors.addons.durable_actors.commit.live import LiveObject, live_object_of
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.process.advice import warn_once
 from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, Suspending
 from raft_actors.addons.durable_actors.settings import Method
 from raft_actors.addons.durable_actors.store import run
+from raft_actors.kv.errors import DurableActorError
 
 WRAPPED: Final = "_kv_durable_method"
 """The attribute of a wrapper that holds its `Method`."""

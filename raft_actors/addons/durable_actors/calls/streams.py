@@ -33,11 +33,11 @@ from raft_actors.addons.durable_actors.calls.generators import emit
 from raft_actors.addons.durable_actors.calls.progress import letting_others_run
 from raft_actors.addons.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.addons.durable_actors.commit.live import LiveObject
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.monitoring.measuring import COMMIT, WAIT
 from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.addons.durable_actors.scheduling.endings import REGULAR_EXCEPTIONS, BodyEnding
 from raft_actors.addons.durable_actors.scheduling.waiting import CallWaiter
+from raft_actors.kv.errors import DurableActorError
 
 OWNER_CHECK_EVERY_S: Final = 1.0
 """Seconds after which a stream that changes nothing checks again that no later actor has taken the state."""

@@ -12,11 +12,21 @@ from typing import Any, Final
 
 import click
 
-from raft_actors import kv
+from raft_actors.addons.durable_actors.admin.copying import copy_durable
+from raft_actors.addons.durable_actors.admin.inspection import read_durable
+from raft_actors.addons.durable_actors.admin.listing import DurableState, list_durable
+from raft_actors.addons.durable_actors.admin.repairing import (
+    DurableMessage,
+    list_messages,
+    remove_message,
+    repeat_message,
+)
 from raft_actors.addons.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
+from raft_actors.addons.durable_actors.deleting import delete_durable
 from raft_actors.addons.durable_actors.layout import ENTITIES
+from raft_actors.addons.durable_actors.store import Client, Encoded
 from raft_actors.analysis.exit_codes import No
-from raft_actors.errors import HeadUnreachable
+from raft_actors.errors import HeadUnreachable, NotFound, OperationError
 from raft_actors.kv.cli.keys import YesNoDataCommand, pickle_option
 from raft_actors.kv.cli.options import Common, DataCommand, command_options, say
 from raft_actors.kv.cli.render import ago, cell, document_text, rows_text, to_json_types
@@ -47,23 +57,21 @@ def actors(common: Common, prefix: str) -> None:
     from raft_actors.addons.durable_actors.cli.findings import other_release_problems
 
     with common.store() as store:
-        states = kv.list_durable(store, prefix)
+        states = list_durable(store, prefix)
         rows = _rows(store, states, _plan_of(store, prefix), common.format)
     common.show(rows, COLUMNS + COLLECTION_COLUMNS * any(state.live is not None for state in states))
     for problem in other_release_problems([state.key for state in states if state.runs_other_release]):
         say(problem)
 
 
-def _plan_of(store: kv.Client, key: str) -> CollectionPlan | None:
+def _plan_of(store: Client, key: str) -> CollectionPlan | None:
     """Returns the plan of the collection to which a key, or the prefix ".entities/NAME/", belongs, if there is one."""
     is_in_collection = key.startswith(ENTITIES) and key.count("/") > 1
     stored = store.get(PLANS + key.split("/")[1], None) if is_in_collection else None
     return None if stored is None else CollectionPlan.decode(stored)
 
 
-def _rows(
-    store: kv.Client, states: list[kv.types.DurableState], plan: CollectionPlan | None, output: str
-) -> list[dict[str, Any]]:
+def _rows(store: Client, states: list[DurableState], plan: CollectionPlan | None, output: str) -> list[dict[str, Any]]:
     """`plan`: that of the states' collection, if they are entities. Only a host knows which of its entities are active,
     because the store hears nothing of a deactivation."""
     from raft_actors.addons.durable_actors.admin.listing import HEAD_SILENCE_S
@@ -89,7 +97,7 @@ def _size_text(size_bytes: int) -> str:
     return filesize.decimal(size_bytes)
 
 
-def _row(state: kv.types.DurableState, output: str) -> dict[str, Any]:
+def _row(state: DurableState, output: str) -> dict[str, Any]:
     when = state.last_commit
     if output != "table":
         return asdict(state) | {"last_commit": when and when.isoformat()}
@@ -138,22 +146,22 @@ def actor(
     )
     with common.store(allow_pickle=allow_pickle) as store:
         if deletes:
-            if not kv.delete_durable(store, key):
+            if not delete_durable(store, key):
                 raise missing
             say(f"Deleted the state of durable actor {key!r}.")
             return
         try:
             text = (
-                document_text(to_json_types(kv.read_durable(store, key)), common.format)
+                document_text(to_json_types(read_durable(store, key)), common.format)
                 if shows_values
                 else _description(store, key, common.format)
             )
-        except kv.errors.NotFound:
+        except NotFound:
             raise missing from None
     click.echo(text)
 
 
-def _description(store: kv.Client, key: str, output: str) -> str:
+def _description(store: Client, key: str, output: str) -> str:
     """Renders the actor's summary, attributes and warnings. Raises `NotFound` if there is no such actor."""
     from raft_actors.addons.durable_actors.admin.inspection import is_collection, read_with_sizes
     from raft_actors.addons.durable_actors.admin.listing import describe_actors, listed_actors
@@ -161,22 +169,22 @@ def _description(store: kv.Client, key: str, output: str) -> str:
 
     # A listing is by prefix, so its first row may have a longer key.
     if is_collection(key):
-        if not (states := kv.list_durable(store, key := key.removesuffix("/"))) or states[0].key != key:
-            raise kv.errors.NotFound(key)
+        if not (states := list_durable(store, key := key.removesuffix("/"))) or states[0].key != key:
+            raise NotFound(key)
         say(f"Add an id to show one entity. {shell_command(store.group, 'actors', key + '/')} lists the entities.")
         row, columns = _row(states[0], output), COLUMNS + COLLECTION_COLUMNS
         return rows_text([row], output, columns) if output == "table" else document_text(row, output)
     if (listed := next(listed_actors(store, key), None)) is None or listed.key != key:
-        raise kv.errors.NotFound(key)
+        raise NotFound(key)
     values, sizes = read_with_sizes(store, key)
     sizes = {name: sizes.get(name, 0) for name in sorted(values, key=lambda name: -sizes.get(name, 0))}
-    types = {name: "<pickle>" if isinstance(x, kv.types.Encoded) else type(x).__name__ for name, x in values.items()}
+    types = {name: "<pickle>" if isinstance(x, Encoded) else type(x).__name__ for name, x in values.items()}
     plan = _plan_of(store, key)
     reasons = listed.notes.unsaved if plan is None else dict.fromkeys(plan.transient, "listed in transient=")
     unsaved = {name: reason for name, reason in reasons.items() if name not in values}
     warnings = current_warnings(listed.notes).values()
     [summary] = _rows(store, describe_actors(store, [listed]), plan, output)
-    stored = kv.admin.list_messages(store, key)
+    stored = list_messages(store, key)
     timers = [{name: row[name] for name in TIMER_COLUMNS} for row in map(_message_row, stored[:TIMERS_MAX])]
     if len(stored) > TIMERS_MAX:
         say(
@@ -229,14 +237,14 @@ def messages(
     with common.store(allow_pickle=allow_pickle) as store:
         try:
             if key is not None and repeated_id is not None:
-                kv.admin.repeat_message(store, key, repeated_id)
+                repeat_message(store, key, repeated_id)
                 say(f"The message will run again as soon as {key!r} does.")
                 return
             if key is not None and removed_id is not None:
                 found, shows_arguments = [_remove_message(store, key, removed_id, allow_pickle=allow_pickle)], True
             else:
-                found = kv.admin.list_messages(store, key, with_arguments=shows_arguments)
-        except kv.errors.NotFound:
+                found = list_messages(store, key, with_arguments=shows_arguments)
+        except NotFound:
             raise No(
                 f"{key!r} has no such message, which may have just taken effect. Run "
                 f"{shell_command(common.name, 'messages')} to list each message's target and id."
@@ -244,16 +252,16 @@ def messages(
     common.show([_message_row(each) for each in found], MESSAGE_COLUMNS + ("sender", "arguments") * shows_arguments)
 
 
-def _remove_message(store: kv.Client, key: str, message_id: str, *, allow_pickle: bool) -> kv.admin.DurableMessage:
-    listed = () if allow_pickle else kv.admin.list_messages(store, key, with_arguments=True)
-    if any((x.target, x.id, type(x.arguments)) == (key, message_id, kv.types.Encoded) for x in listed):
+def _remove_message(store: Client, key: str, message_id: str, *, allow_pickle: bool) -> DurableMessage:
+    listed = () if allow_pickle else list_messages(store, key, with_arguments=True)
+    if any((x.target, x.id, type(x.arguments)) == (key, message_id, Encoded) for x in listed):
         raise click.UsageError(
             "The message was not removed, because its arguments are a pickle, which could not be printed. Add "
             "--allow-pickle, which runs the pickle's code."
         )
     try:
-        removed = kv.admin.remove_message(store, key, message_id)
-    except kv.errors.OperationError as failure:
+        removed = remove_message(store, key, message_id)
+    except OperationError as failure:
         if "removed" in failure.details:
             say(f"If the message is gone, these were its arguments: {cell(to_json_types(failure.removed.arguments))}")
         raise
@@ -261,7 +269,7 @@ def _remove_message(store: kv.Client, key: str, message_id: str, *, allow_pickle
     return removed
 
 
-def _message_row(message: kv.admin.DurableMessage) -> dict[str, Any]:
+def _message_row(message: DurableMessage) -> dict[str, Any]:
     row = {name: getattr(message, name) for name in message.__dataclass_fields__}
     row["status"] = "failed" if row.pop("is_failed") else "waiting"
     row["due"] = message.due and message.due.strftime("%Y-%m-%dT%H:%M:%SZ")
@@ -282,5 +290,5 @@ def copy_actor(common: Common, source: str, target: str, from_store: str | None)
     state of TARGET, all or nothing. Both actors may be running, unless SOURCE has a lower version than TARGET.
     """
     with common.store() as store, replace(common, name=from_store or common.name).store() as origin:
-        kv.admin.copy_durable(store, source, target, from_store=origin)
+        copy_durable(store, source, target, from_store=origin)
     say(f"Copied the state of durable actor {source!r} to {target!r}.")

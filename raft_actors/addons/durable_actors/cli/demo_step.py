@@ -15,7 +15,9 @@ from typing import Any, Final
 import ray
 import ray.util
 
-from raft_actors import kv
+from raft_actors.addons.durable_actors.admin.inspection import read_durable
+from raft_actors.addons.durable_actors.decorator import durable
+from raft_actors.addons.durable_actors.store import Client
 from raft_actors.kv.cli.demo_kills import kill_process
 from raft_actors.kv.cli.demo_steps import STALL_S, results_of
 from raft_actors.kv.cli.options import say
@@ -78,11 +80,11 @@ class TicketsOutcome:
         )
 
 
-def run_tickets(store: kv.Client) -> TicketsOutcome:
+def run_tickets(store: Client) -> TicketsOutcome:
     """Sends all calls at once, and kills the actor when a third is answered. Raises `RaftActorsError` or `RayError`."""
     say(f"Sending {CALL_COUNT} calls to a durable actor. Each call adds 1 to a counter.")
-    durable = kv.durable(store.group, key=KEY)(type(Tickets.__name__, (Tickets,), {}))
-    actor_class: Any = ray.remote(num_cpus=0, **with_priority(IN_NO_GROUP))(durable)
+    durable_class = durable(store.group, key=KEY)(type(Tickets.__name__, (Tickets,), {}))
+    actor_class: Any = ray.remote(num_cpus=0, **with_priority(IN_NO_GROUP))(durable_class)
     with head_timeout(STALL_S):
         actor = ask_head(actor_class.remote, once=True)
     try:
@@ -96,4 +98,4 @@ def run_tickets(store: kv.Client) -> TicketsOutcome:
         ray.wait([actor.end.remote()], timeout=STALL_S)  # a kill would lose the last recorded rows
     finally:
         ray.kill(actor)
-    return TicketsOutcome(tickets=tickets, stored=kv.read_durable(store, KEY)["issued"], killed_after=answered)
+    return TicketsOutcome(tickets=tickets, stored=read_durable(store, KEY)["issued"], killed_after=answered)

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from raft_actors import __version__, kv
+from raft_actors._version import __version__
 from raft_actors.addons.durable_actors.admin.listing import (
     ListedActor,
     ListedCollection,
@@ -25,11 +25,12 @@ from raft_actors.addons.durable_actors.admin.listing import (
     listed_collections,
     running_other_releases,
 )
-from raft_actors.addons.durable_actors.admin.repairing import scan_messages
+from raft_actors.addons.durable_actors.admin.repairing import DurableMessage, scan_messages
 from raft_actors.addons.durable_actors.collection_keys import PROTOCOL, CollectionPlan
 from raft_actors.addons.durable_actors.head import ActorHead
 from raft_actors.addons.durable_actors.layout import DELETE_IF_UNUSED, ENTITIES, ActorKeys, ActorNotes, LoggedWarning
 from raft_actors.addons.durable_actors.process.ray_process import is_running
+from raft_actors.addons.durable_actors.store import Client, connect
 from raft_actors.cluster.start_reports import WINDOW_S, StartReport, read_reports
 from raft_actors.common.clock import TimeLimit
 from raft_actors.errors import HeadUnreachable, RaftActorsError, UnsupportedEnvironment
@@ -83,7 +84,7 @@ def _advises_deletion(report: StartReport) -> bool:
 def _is_used_by_another(group: str, report: StartReport, timeout_s: float) -> bool:
     """Whether another actor is running with the report's state, as after the user has followed the report's advice.
     False if the store does not say: the advice itself names that condition."""
-    with suppress(RaftActorsError), kv.connect(group, connect_timeout_s=timeout_s, allow_pickle=False) as store:
+    with suppress(RaftActorsError), connect(group, connect_timeout_s=timeout_s, allow_pickle=False) as store:
         head = store.get_versioned(ActorKeys(report.key).head, timeout_s=timeout_s)
         return head is not None and (owner := ActorHead.decode(head).actor) != report.actor_id and is_running(owner)
     return False
@@ -116,7 +117,7 @@ def stored_findings(group: str, timeout_s: float) -> tuple[list[str], list[str]]
     actors, collections, unread = list[ListedActor](), list[ListedCollection](), []
     messages = _MessageFindings(group)
     try:
-        with kv.connect(group, connect_timeout_s=timeout_s, allow_pickle=False) as store, head_timeout(timeout_s):
+        with connect(group, connect_timeout_s=timeout_s, allow_pickle=False) as store, head_timeout(timeout_s):
             actors += listed_actors(store, until=limit)  # an error keeps those that were read before it
             collections += listed_collections(store, until=limit)
             if not messages.read(store, {each.name: each.plan for each in collections}, limit):
@@ -140,9 +141,9 @@ class _MessageFindings:
     def __init__(self, group: str) -> None:
         self._group = group
         self._counts = Counter[tuple[str, str, str]]()
-        self._examples: dict[tuple[str, str, str], kv.admin.DurableMessage] = {}
+        self._examples: dict[tuple[str, str, str], DurableMessage] = {}
 
-    def read(self, store: kv.Client, plans: Mapping[str, CollectionPlan], limit: TimeLimit) -> bool:
+    def read(self, store: Client, plans: Mapping[str, CollectionPlan], limit: TimeLimit) -> bool:
         """Returns whether all messages were read in time. `plans`: by the collection's name."""
         for message in scan_messages(store, None, timeout_s=limit.next_timeout_s):
             if limit.has_passed:
@@ -178,9 +179,7 @@ class _MessageFindings:
         return sentences
 
 
-def _fault_of(
-    message: kv.admin.DurableMessage, collection: str | None, plans: Mapping[str, CollectionPlan]
-) -> str | None:
+def _fault_of(message: DurableMessage, collection: str | None, plans: Mapping[str, CollectionPlan]) -> str | None:
     if message.is_failed:
         return _FAILED
     if collection is None:  # a collection's hosts count their own failing messages

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 
 from raft_actors.addons.durable_actors.collection_keys import PLANS
 from raft_actors.addons.durable_actors.layout import DURABLE, KEYS_AT_ONCE, ActorKeys, state_of_key
-from raft_actors.kv import Client
+from raft_actors.addons.durable_actors.store import Client
 from raft_actors.kv.cli.input_files import InputItem
 from raft_actors.kv.cli.render import json_text, to_json_types
 from raft_actors.kv.errors import Conflict

@@ -57,7 +57,7 @@ from raft_actors.addons.durable_actors.layout import (
 )
 from raft_actors.addons.durable_actors.state.changes.pages import PAGE
 from raft_actors.addons.durable_actors.state.changes.pieces import CHUNK_BYTES
-from raft_actors.kv import MISSING
+from raft_actors.addons.durable_actors.store import MISSING
 
 PATHS_MAX: Final = 32
 STORED_BYTES_MAX: Final = 16 * 1024

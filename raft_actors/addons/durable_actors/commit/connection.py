@@ -10,11 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
-from raft_actors import kv
 from raft_actors.addons.durable_actors.layout import ActorKeys
 from raft_actors.addons.durable_actors.settings import DurableSettings
-from raft_actors.addons.durable_actors.store import unreserved
-from raft_actors.kv.types import Encoded, Versioned
+from raft_actors.addons.durable_actors.store import Encoded, Versioned, connect, unreserved
 
 
 class CommitGroup(Protocol):
@@ -35,8 +33,8 @@ class StoreConnection:
 
     def __init__(self, settings: DurableSettings) -> None:
         """Raises what `kv.connect` does."""
-        self.store: Final = unreserved(kv.connect(settings.store, timeout_s=settings.timeout_s, allow_pickle=False))
-        self.encoder: Final = kv.connect(settings.store, allow_pickle=settings.allow_pickle)
+        self.store: Final = unreserved(connect(settings.store, timeout_s=settings.timeout_s, allow_pickle=False))
+        self.encoder: Final = connect(settings.store, allow_pickle=settings.allow_pickle)
         """A second client, which only encodes the items of `kv.enqueue`. Unlike `store`, this client may use pickle, if
         the durable class's settings allow that."""
 

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from raft_actors.addons.durable_actors.layout import LARGE_CALLS, Changes, damaged
-from raft_actors.kv import MISSING
+from raft_actors.addons.durable_actors.store import MISSING
 
 HASH_BYTES: Final = 8
 PAGE_CALLS: Final = 128

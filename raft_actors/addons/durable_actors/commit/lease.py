@@ -32,9 +32,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from raft_actors.addons.durable_actors.layout import ENTITIES
-from raft_actors.addons.durable_actors.store import stand_in_of
+from raft_actors.addons.durable_actors.store import Client, stand_in_of
 from raft_actors.common.clock import ACTOR_LEASE_S, ACTOR_LEASE_WAIT_S, COUNTS_SLEEP, lease_clock_s
-from raft_actors.kv import Client
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from raft_actors.kv.types import Encoded
+from raft_actors.addons.durable_actors.store import Encoded
 
 if TYPE_CHECKING:
-    from raft_actors.kv.types import AsyncQueue, Queue
+    from raft_actors.addons.durable_actors.store import AsyncQueue, Queue
 
 
 class OutgoingItem(NamedTuple):

@@ -13,8 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raft_actors.addons.durable_actors.commit.outgoing import KeyChange, Outgoing
-from raft_actors.addons.durable_actors.store import stored_value_bytes
-from raft_actors.kv import MISSING, Client
+from raft_actors.addons.durable_actors.store import MISSING, Client, stored_value_bytes
 
 
 def outgoing_growth_bytes(store: Client, outgoing: Sequence[Outgoing]) -> int:

@@ -26,6 +26,8 @@ from raft_actors.addons.durable_actors.commit.lease import timing_of
 from raft_actors.addons.durable_actors.head import MARKED, head_from_outside, is_marked
 from raft_actors.addons.durable_actors.layout import ActorKeys
 from raft_actors.addons.durable_actors.store import (
+    Client,
+    Versioned,
     add_changes,
     add_conditions,
     allow_overdraft,
@@ -35,12 +37,10 @@ from raft_actors.addons.durable_actors.store import (
     unreserved,
 )
 from raft_actors.errors import Timeout
-from raft_actors.kv import Client
 from raft_actors.kv.errors import Conflict, VersionMismatch
-from raft_actors.kv.types import Versioned
 
 if TYPE_CHECKING:
-    from raft_actors.kv import Transaction
+    from raft_actors.addons.durable_actors.store import Transaction
 
 ABANDONED_S: Final = 5.0
 """Seconds after which an unchanged mark is taken for that of a dead writer."""

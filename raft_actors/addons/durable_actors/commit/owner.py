@@ -50,7 +50,7 @@ from raft_actors.addons.durable_actors.commit.connection import StoreConnection
 from raft_actors.addons.durable_actors.commit.lease import timing_of
 from raft_actors.addons.durable_actors.commit.outgoing import KeyChange, Outgoing, OutgoingItem
 from raft_actors.addons.durable_actors.commit.outside import HeadReader
-from raft_actors.addons.durable_actors.errors import ActorReplaced, KeyChanged
+from raft_actors.addons.durable_actors.errors import KeyChanged
 from raft_actors.addons.durable_actors.head import SERIALS, ActorHead, new_instance_id
 from raft_actors.addons.durable_actors.layout import ActorKeys
 from raft_actors.addons.durable_actors.monitoring.measuring import ActorMeter
@@ -59,7 +59,9 @@ from raft_actors.addons.durable_actors.settings import DurableSettings
 from raft_actors.addons.durable_actors.store import (
     LAST_OP_ID,
     AnswerMalformed,
+    Encoded,
     EncodedCommit,
+    Versioned,
     add_changes,
     add_conditions,
     allow_overdraft,
@@ -68,8 +70,7 @@ from raft_actors.addons.durable_actors.store import (
 )
 from raft_actors.common.retry import Backoff
 from raft_actors.errors import ClientClosed, OperationError, ServiceUnavailable, Superseded, UnknownStore
-from raft_actors.kv.errors import VersionMismatch
-from raft_actors.kv.types import Encoded, Versioned
+from raft_actors.kv.errors import ActorReplaced, VersionMismatch
 
 OUTAGES: Final = (ServiceUnavailable, ClientClosed, AnswerMalformed)
 """The errors which mean that the store gave no usable answer, and not that it rejected the request. `ClientClosed` and

@@ -14,8 +14,7 @@ from typing import Any, NamedTuple
 
 from raft_actors.addons.durable_actors.commit.staging import StagingArea, apply_changes
 from raft_actors.addons.durable_actors.layout import ActorKeys, ActorManifest
-from raft_actors.addons.durable_actors.store import key_bytes_max, read_at_one_moment
-from raft_actors.kv import Client
+from raft_actors.addons.durable_actors.store import Client, key_bytes_max, read_at_one_moment
 
 
 class StateAtWrite(NamedTuple):

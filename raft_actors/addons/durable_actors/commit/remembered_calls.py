@@ -51,8 +51,7 @@ from raft_actors.addons.durable_actors.process.actor_internals import inline_lim
 from raft_actors.addons.durable_actors.records import CallsRecord, RecordedEnding
 from raft_actors.addons.durable_actors.settings import DurableSettings
 from raft_actors.addons.durable_actors.state.changes.chunks import split
-from raft_actors.addons.durable_actors.store import Expiring
-from raft_actors.kv import MISSING
+from raft_actors.addons.durable_actors.store import MISSING, Expiring
 
 SMALL_RESULT_BYTES: Final = 256
 """A result up to this size is part of its record. A larger one has keys of its own."""

@@ -30,9 +30,8 @@ from raft_actors.addons.durable_actors.commit.outgoing import Outgoing
 from raft_actors.addons.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait
 from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE, RESULTS, ActorKeys, Changes, damaged
 from raft_actors.addons.durable_actors.process import probing
-from raft_actors.addons.durable_actors.store import BATCH_TOO_LARGE, CALL_KEYS_MAX, Expiring, key_bytes_max
+from raft_actors.addons.durable_actors.store import BATCH_TOO_LARGE, CALL_KEYS_MAX, MISSING, Expiring, key_bytes_max
 from raft_actors.errors import OperationError, RaftActorsError
-from raft_actors.kv import MISSING
 from raft_actors.kv.errors import InvalidArgument, SizeLimitExceeded
 
 BATCH_BYTES: Final = 2 * 1024 * 1024

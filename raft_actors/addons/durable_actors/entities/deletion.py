@@ -43,11 +43,17 @@ from raft_actors.addons.durable_actors.entities.task_ids import RECORD_TTL_S, ta
 from raft_actors.addons.durable_actors.head import ActorHead
 from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes, random_name
 from raft_actors.addons.durable_actors.records import CallsRecord, RecordedEnding
-from raft_actors.addons.durable_actors.store import EncodedCommit, Expiring, connect_again, time_of_day_ms
+from raft_actors.addons.durable_actors.store import (
+    MISSING,
+    Client,
+    EncodedCommit,
+    Expiring,
+    Versioned,
+    connect_again,
+    time_of_day_ms,
+)
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv import MISSING, Client
 from raft_actors.kv.errors import Conflict, ValueUnreadable
-from raft_actors.kv.types import Versioned
 
 IDS_AT_ONCE: Final = 4000
 """The most ids in one key."""

@@ -36,8 +36,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from ray.exceptions import OwnerDiedError, PendingCallsLimitExceeded, RayError, RayTaskError
 
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.scheduling.pool import WorkerPool
+from raft_actors.kv.errors import DurableActorError
 
 FOLD_AT: Final = 4
 SUBMIT_S: Final = 1.0

@@ -34,7 +34,6 @@ from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 
-from raft_actors import kv
 from raft_actors.addons.durable_actors.collection_keys import (
     PLANS,
     PROTOCOL,
@@ -48,15 +47,21 @@ from raft_actors.addons.durable_actors.commit.owner import OUTAGES
 from raft_actors.addons.durable_actors.entities.envelopes import CallEnvelope, HostHandle
 from raft_actors.addons.durable_actors.entities.order import CallReference, EarlierCalls, OpenCalls
 from raft_actors.addons.durable_actors.entities.present_call import present_callers
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.layout import ENTITIES, random_name
 from raft_actors.addons.durable_actors.scheduling.arguments import Arguments
 from raft_actors.addons.durable_actors.scheduling.scheduler import running_object
-from raft_actors.addons.durable_actors.store import DEFAULT_TIMEOUT_S, EncodedCommit, time_of_day_ms, timeout_of
+from raft_actors.addons.durable_actors.store import (
+    DEFAULT_TIMEOUT_S,
+    MISSING,
+    Client,
+    EncodedCommit,
+    connect,
+    time_of_day_ms,
+    timeout_of,
+)
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import HeadUnreachable, IncompatibleVersion, RaftActorsError
-from raft_actors.kv import MISSING, Client
-from raft_actors.kv.errors import InvalidArgument
+from raft_actors.kv.errors import DurableActorError, InvalidArgument
 
 REFRESH_S: Final = 2.0
 """A cached plan that is older than this many seconds is still used, but is read again in the background."""
@@ -111,7 +116,7 @@ class CollectionRoute(ABC):
 
     @cached_property
     def store(self) -> Client:
-        return kv.connect(self.store_name, allow_pickle=False)
+        return connect(self.store_name, allow_pickle=False)
 
     # -- the plan -----------------------------------------------------------------------------------------------------
 

@@ -16,9 +16,9 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from ray import cloudpickle
 
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
 from raft_actors.addons.durable_actors.store import is_importable
+from raft_actors.kv.errors import DurableActorError
 
 RowStatus: TypeAlias = Literal["answered", "raised", "not_applied", "unknown"]
 """`Entities.map` explains each."""

@@ -23,6 +23,8 @@ from typing import Final
 from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE
 from raft_actors.addons.durable_actors.messages.stored import StoredMessage, is_failed_message
 from raft_actors.addons.durable_actors.store import (
+    Client,
+    Encoded,
     decode_listed,
     follow_writes,
     read_page,
@@ -32,8 +34,6 @@ from raft_actors.addons.durable_actors.store import (
 from raft_actors.common.clock import TimeLimit
 from raft_actors.common.retry import Backoff
 from raft_actors.errors import ServiceUnavailable, Timeout
-from raft_actors.kv import Client
-from raft_actors.kv.types import Encoded
 
 FIRST_PAUSE_S: Final = 0.01
 PAUSE_S_MAX: Final = 0.5

@@ -67,9 +67,8 @@ from raft_actors.addons.durable_actors.process.ray_objects import ACTOR_EXITS
 from raft_actors.addons.durable_actors.scheduling.endings import is_a_crash
 from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch, Suspending, submit_once
 from raft_actors.addons.durable_actors.settings import Method
-from raft_actors.addons.durable_actors.store import EncodedCommit, discard_coroutine, run, time_of_day_ms
+from raft_actors.addons.durable_actors.store import MISSING, EncodedCommit, discard_coroutine, run, time_of_day_ms
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv import MISSING
 from raft_actors.kv.errors import InvalidArgument, StoreFull
 from raft_actors.network.names import shell_command
 

@@ -31,7 +31,9 @@ from raft_actors.addons.durable_actors.messages.stored import StoredMessage, is_
 from raft_actors.addons.durable_actors.process.advice import LOG, log_error, warn_of_event
 from raft_actors.addons.durable_actors.scheduling.waiting import submit_once
 from raft_actors.addons.durable_actors.store import (
+    MISSING,
     Batch,
+    Client,
     PagedWatch,
     before_exit,
     decode_listed,
@@ -39,10 +41,10 @@ from raft_actors.addons.durable_actors.store import (
     scope_of,
     stand_in_of,
     time_of_day_ms,
+    version_of,
     watch_in_pages,
 )
 from raft_actors.common.process import start_daemon
-from raft_actors.kv import MISSING, Client, version_of
 from raft_actors.kv.errors import HistoryGone
 from raft_actors.network.actors import connection
 from raft_actors.network.disconnecting import IN_USE, before_disconnect

@@ -43,8 +43,7 @@ from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE, ActorManifest
 from raft_actors.addons.durable_actors.messages.stored import StoredMessage, is_failed_message, timer_of_message
 from raft_actors.addons.durable_actors.process.advice import warn_once
 from raft_actors.addons.durable_actors.start.loading import StoredState
-from raft_actors.addons.durable_actors.store import decode_listed
-from raft_actors.kv import MISSING
+from raft_actors.addons.durable_actors.store import MISSING, decode_listed
 
 FIRST_FORMAT_WITH_LIST: Final = 5
 """The first format of the manifest that lists the methods to which `__init__` has sent (`sent_by_init`)."""

@@ -28,7 +28,6 @@ from raft_actors.addons.durable_actors import cpython
 from raft_actors.addons.durable_actors.calls.instance import DurableInstance
 from raft_actors.addons.durable_actors.commit.live import LiveObject
 from raft_actors.addons.durable_actors.commit.outgoing import KeyChange, Outgoing
-from raft_actors.addons.durable_actors.errors import ActorReplaced
 from raft_actors.addons.durable_actors.layout import ActorManifest
 from raft_actors.addons.durable_actors.messages.delivery import deliver
 from raft_actors.addons.durable_actors.messages.dispatcher import Dispatcher
@@ -37,8 +36,8 @@ from raft_actors.addons.durable_actors.messages.schedule import DeliveryOutcome,
 from raft_actors.addons.durable_actors.process import ray_process
 from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, Suspending, submit_once
 from raft_actors.addons.durable_actors.start.loading import StoredState
-from raft_actors.addons.durable_actors.store import run
-from raft_actors.kv import MISSING
+from raft_actors.addons.durable_actors.store import MISSING, run
+from raft_actors.kv.errors import ActorReplaced
 
 DELIVER: Final = "__kv_deliver__"
 """The name of the method through which a Ray actor gets its own messages."""

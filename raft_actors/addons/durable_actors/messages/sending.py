@@ -19,10 +19,15 @@ from raft_actors.addons.durable_actors.messages.delivery import ERROR_BYTES_MAX
 from raft_actors.addons.durable_actors.messages.stored import StoredMessage, new_message_key, timer_key
 from raft_actors.addons.durable_actors.scheduling.arguments import Arguments
 from raft_actors.addons.durable_actors.state.objects.unsaveable import Unsaveable
-from raft_actors.addons.durable_actors.store import checked_store_key, is_same_store, time_of_day_ms, value_bytes_max
+from raft_actors.addons.durable_actors.store import (
+    MISSING,
+    checked_store_key,
+    is_same_store,
+    time_of_day_ms,
+    value_bytes_max,
+)
 from raft_actors.common.checks import number, plain
 from raft_actors.common.signatures import signature_of
-from raft_actors.kv import MISSING
 from raft_actors.kv.errors import InvalidArgument, SizeLimitExceeded, TypeMismatch
 
 TIMER_BYTES_MAX: Final = 200

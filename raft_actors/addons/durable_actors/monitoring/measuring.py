@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from time import perf_counter
 from typing import Final, Literal, Protocol, TypeAlias
 
-from raft_actors.addons.durable_actors.errors import Interrupted
 from raft_actors.addons.durable_actors.process.advice import warn_once
+from raft_actors.kv.errors import Interrupted
 
 # The phases of a call, as positions in `CallMeasurement.seconds`.
 WAIT: Final = 0

@@ -20,8 +20,7 @@ from raft_actors.addons.durable_actors.head import ActorHead
 from raft_actors.addons.durable_actors.layout import ActorNotes, LoggedWarning
 from raft_actors.addons.durable_actors.process import advice
 from raft_actors.addons.durable_actors.state.changes.attributes import WHOLE
-from raft_actors.addons.durable_actors.store import attributes_of
-from raft_actors.kv import version_of
+from raft_actors.addons.durable_actors.store import attributes_of, version_of
 
 WARNINGS_KEPT: Final = 20
 TEXT_CHARACTERS_MAX: Final = 1000

@@ -20,8 +20,8 @@ import ray
 from ray.actor import ActorHandle
 from ray.exceptions import ActorDiedError, AsyncioActorExit, GetTimeoutError, RayError, RayTaskError
 
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.process import actor_internals, ray_process
+from raft_actors.kv.errors import DurableActorError
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout, runtime_context
 from raft_actors.network.disconnecting import IN_USE

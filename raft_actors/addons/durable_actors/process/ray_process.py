@@ -36,10 +36,10 @@ import ray
 from ray.actor import ActorClass, ActorHandle
 from ray.exceptions import RayError, RayTaskError
 
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.layout import UNNAMED
 from raft_actors.addons.durable_actors.process import actor_internals
 from raft_actors.errors import HeadUnreachable
+from raft_actors.kv.errors import DurableActorError
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout, runtime_context, was_restarted
 from raft_actors.network.head import ask_head

@@ -13,10 +13,9 @@ from __future__ import annotations
 
 import copy
 
-from raft_actors.addons.durable_actors.errors import Interrupted
 from raft_actors.addons.durable_actors.process.advice import RESUME
 from raft_actors.errors import OperationError
-from raft_actors.kv.errors import Conflict, StoreFull
+from raft_actors.kv.errors import Conflict, Interrupted, StoreFull
 
 
 def interrupted(name: str, cause: Exception | None = None, *, advises: bool) -> Interrupted:

@@ -17,7 +17,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raft_actors.addons.durable_actors.errors import Interrupted
 from raft_actors.addons.durable_actors.records import RecordedEnding
 from raft_actors.addons.durable_actors.scheduling.call_errors import interrupted, interrupted_stream
 from raft_actors.addons.durable_actors.scheduling.copies import pickled_copy
@@ -25,7 +24,7 @@ from raft_actors.addons.durable_actors.state.changes.fingerprints import differ
 from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS
 from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.addons.durable_actors.state.objects.unsaveable import Unsaveable
-from raft_actors.kv.errors import InvalidArgument
+from raft_actors.kv.errors import Interrupted, InvalidArgument
 
 REGULAR_EXCEPTIONS: Final = (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit)
 """The exceptions that end a method in the regular way, so that its changes are committed. Ray raises the last three to

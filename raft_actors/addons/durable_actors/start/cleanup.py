@@ -25,9 +25,9 @@ from typing import Final
 from raft_actors.addons.durable_actors.commit.outside import OutsideWriter
 from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, UNNAMED, ActorManifest
 from raft_actors.addons.durable_actors.process.interface import Process
+from raft_actors.addons.durable_actors.store import MISSING, Client
 from raft_actors.common.process import start_daemon
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv import MISSING, Client
 
 ASKED_MAX: Final = 32
 """The most actors about which one pass of `delete_abandoned` asks Ray."""

@@ -41,12 +41,12 @@ import threading
 import time
 from typing import Final, NamedTuple
 
-from raft_actors.addons.durable_actors.errors import DurableActorError, Interrupted
 from raft_actors.addons.durable_actors.process.advice import LOG, log_error
 from raft_actors.addons.durable_actors.process.interface import Process
 from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.addons.durable_actors.scheduling.waiting import CallWaiter, Latch, Timers
 from raft_actors.cluster.start_reports import TIMES_MAX
+from raft_actors.kv.errors import DurableActorError, Interrupted
 
 DEATHS_MAX: Final = 3
 ASYNC_DEATHS_MAX: Final = 10

@@ -32,11 +32,11 @@ from typing import Any, Final
 
 from raft_actors.addons.durable_actors import cpython
 from raft_actors.addons.durable_actors.commit.live import LiveObject
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.process.advice import warn_once
 from raft_actors.addons.durable_actors.state.objects.kinds import FROZEN, RESOURCES, TypeKind, imported, kind_of
 from raft_actors.addons.durable_actors.state.objects.parts import NO_STATE, reachable, saved_parts
 from raft_actors.addons.durable_actors.store import attributes_of
+from raft_actors.kv.errors import DurableActorError
 
 _CALLBACKS: Final = frozenset({MethodType, BuiltinMethodType, MethodWrapperType, CellType, FunctionType, partial})
 _HARMLESS: Final = (*NO_STATE, *FROZEN, *RESOURCES, TypeKind.FUTURE)

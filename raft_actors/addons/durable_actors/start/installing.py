@@ -42,9 +42,8 @@ from raft_actors.addons.durable_actors.state.objects.kinds import (
 from raft_actors.addons.durable_actors.state.objects.parts import reachable, saved_among
 from raft_actors.addons.durable_actors.state.objects.ray_handles import replace_dead
 from raft_actors.addons.durable_actors.state.objects.resources import ResourceAttributes
-from raft_actors.addons.durable_actors.store import attributes_of
+from raft_actors.addons.durable_actors.store import MISSING, attributes_of
 from raft_actors.addons.durable_actors.stored_names import EndedTask
-from raft_actors.kv import MISSING
 
 SEARCHED_OBJECTS_MAX: Final = 1000
 """The most objects of one attribute that each load of an entity searches for a placement group."""

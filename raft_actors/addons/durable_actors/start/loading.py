@@ -41,10 +41,15 @@ from raft_actors.addons.durable_actors.layout import DELETED, KEYS_AT_ONCE, Acto
 from raft_actors.addons.durable_actors.settings import DurableSettings
 from raft_actors.addons.durable_actors.start.succession import StateSuccession
 from raft_actors.addons.durable_actors.start.versions import require_compatible
-from raft_actors.addons.durable_actors.store import decode_listed, key_bytes_max, time_of_day_s
+from raft_actors.addons.durable_actors.store import (
+    MISSING,
+    Encoded,
+    Versioned,
+    decode_listed,
+    key_bytes_max,
+    time_of_day_s,
+)
 from raft_actors.errors import GenerationChanged
-from raft_actors.kv import MISSING
-from raft_actors.kv.types import Encoded, Versioned
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,7 +36,7 @@ from raft_actors.addons.durable_actors.commit.live import LiveObject
 from raft_actors.addons.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait
 from raft_actors.addons.durable_actors.commit.remembered_calls import RememberedCalls
 from raft_actors.addons.durable_actors.commit.staging import StagingArea, write_atomically
-from raft_actors.addons.durable_actors.errors import DurableActorError, MigrationFailed
+from raft_actors.addons.durable_actors.errors import MigrationFailed
 from raft_actors.addons.durable_actors.layout import BUNDLED_FORMAT, DELETE_IF_UNUSED, FORMAT, ActorManifest, Changes
 from raft_actors.addons.durable_actors.monitoring.measuring import ActorMeter, CommitMeasurement, stored_bytes
 from raft_actors.addons.durable_actors.process.advice import LOG, warn_of_event
@@ -58,13 +58,13 @@ from raft_actors.addons.durable_actors.store import (
     attributes_of,
     connecting_in,
     recorder_of,
+    register_types,
     scope_of,
     scope_of_name,
     time_of_day_s,
     value_bytes_max,
 )
-from raft_actors.kv import register_types
-from raft_actors.kv.errors import StoreFull, TypeMismatch
+from raft_actors.kv.errors import DurableActorError, StoreFull, TypeMismatch
 
 _ROLL_BACK: Final = (
     "this actor had already replaced the earlier one, but the saved state and its version are unchanged: create the "

@@ -32,7 +32,7 @@ from functools import partial
 from typing import Any, Final
 
 from raft_actors.addons.durable_actors.commit.owner import CurrentInstance
-from raft_actors.addons.durable_actors.errors import ActorReplaced, DurableActorError, StateRejected
+from raft_actors.addons.durable_actors.errors import StateRejected
 from raft_actors.addons.durable_actors.head import NO_RAY_ACTOR, ActorHead
 from raft_actors.addons.durable_actors.layout import (
     DELETE_IF_UNUSED,
@@ -49,6 +49,7 @@ from raft_actors.addons.durable_actors.start import cleanup
 from raft_actors.addons.durable_actors.start.crashes import CrashHistory
 from raft_actors.addons.durable_actors.store import is_replaced
 from raft_actors.errors import ConfigError, IncompatibleVersion
+from raft_actors.kv.errors import ActorReplaced, DurableActorError
 
 CHOICES: Final = (
     "pass across_jobs=True to @kv.durable to continue from the state of an earlier job, or across_jobs=False to give "

@@ -38,10 +38,9 @@ from raft_actors.addons.durable_actors.state.objects.kinds import TypeKind, kind
 from raft_actors.addons.durable_actors.state.objects.parts import saved_among
 from raft_actors.addons.durable_actors.state.objects.resources import ResourceAttributes
 from raft_actors.addons.durable_actors.state.warnings.places import PLAIN, Places, classes_by_place, warn_of_plain
+from raft_actors.addons.durable_actors.store import MISSING, Encoded
 from raft_actors.addons.durable_actors.store_handles import OwnStore
 from raft_actors.addons.durable_actors.table import Table
-from raft_actors.kv import MISSING
-from raft_actors.kv.types import Encoded
 
 A_TABLE: Final = "table"
 """The fingerprint of every `kv.Table`, whatever its contents."""

@@ -26,12 +26,12 @@ from ray.actor import ActorHandle
 from ray.exceptions import RayActorError, RayError
 
 from raft_actors.addons.durable_actors import cpython
-from raft_actors.addons.durable_actors.errors import Interrupted
 from raft_actors.addons.durable_actors.process import actor_internals
 from raft_actors.addons.durable_actors.survival.probe import ask_monitor, attach_probe, monitor_of_job
 from raft_actors.addons.durable_actors.survival.values import outline
 from raft_actors.addons.durable_actors.wrapping.wrappers import instance_of
 from raft_actors.errors import RaftActorsError
+from raft_actors.kv.errors import Interrupted
 from raft_actors.network import local_ray_internals
 from raft_actors.network.actors import head_timeout, runtime_context
 from raft_actors.network.head import ask_head

@@ -17,7 +17,7 @@ from raft_actors.addons.durable_actors.process import actor_internals, placement
 from raft_actors.addons.durable_actors.store import CRASH_TEST_PREFIX
 from raft_actors.addons.durable_actors.survival.probe import monitor_name
 from raft_actors.errors import ConfigError, RaftActorsError, Timeout
-from raft_actors.kv import shutdown
+from raft_actors.kv.lifecycle import shutdown
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import actor_names, head_timeout
 from raft_actors.network.head import ask_head

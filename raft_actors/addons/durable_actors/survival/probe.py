@@ -20,7 +20,6 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from raft_actors.addons.durable_actors.calls.methods import WRAPPED, is_generator, within
-from raft_actors.addons.durable_actors.errors import Interrupted
 from raft_actors.addons.durable_actors.process import actor_internals, probing
 from raft_actors.addons.durable_actors.process.ray_process import StreamFailed
 from raft_actors.addons.durable_actors.state.changes.attributes import saved_attributes
@@ -28,6 +27,7 @@ from raft_actors.addons.durable_actors.state.warnings.losses import find_losses
 from raft_actors.addons.durable_actors.store import crash_test_store
 from raft_actors.addons.durable_actors.survival.monitor import CONSTRUCTOR, LISTED_MAX
 from raft_actors.addons.durable_actors.wrapping.wrappers import SETTINGS, instance_of
+from raft_actors.kv.errors import Interrupted
 from raft_actors.network.actors import find_actor, result_of, runtime_context
 
 MONITOR_TIMEOUT_S: Final = 120.0

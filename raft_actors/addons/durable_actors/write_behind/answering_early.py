@@ -36,7 +36,7 @@ from raft_actors.addons.durable_actors.calls.instance import DurableInstance
 from raft_actors.addons.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.addons.durable_actors.commit.live import LiveObject
 from raft_actors.addons.durable_actors.commit.owner import HeadChanged
-from raft_actors.addons.durable_actors.errors import ChangesLost, block_not_committed
+from raft_actors.addons.durable_actors.errors import block_not_committed
 from raft_actors.addons.durable_actors.process.advice import log_error
 from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.addons.durable_actors.scheduling.arguments import Arguments, are_scalars, copy_arguments
@@ -49,6 +49,7 @@ from raft_actors.addons.durable_actors.write_behind.deferring import ANSWER_NOW,
 from raft_actors.client.timeouts import finite_s
 from raft_actors.common.process import start_daemon
 from raft_actors.errors import Timeout
+from raft_actors.kv.errors import ChangesLost
 from raft_actors.network.names import shell_command
 
 CONFIRM: Final = "__kv_committed__"

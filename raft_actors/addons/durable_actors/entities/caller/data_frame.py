@@ -32,14 +32,21 @@ from raft_actors.addons.durable_actors.process.advice import LOG
 from raft_actors.addons.durable_actors.settings import DurableSettings
 from raft_actors.addons.durable_actors.start.versions import migrated
 from raft_actors.addons.durable_actors.state.changes.chunks import sizes_by_path
-from raft_actors.addons.durable_actors.store import decode_listed, read_at_one_moment, read_ranges
+from raft_actors.addons.durable_actors.store import (
+    MISSING,
+    Client,
+    Encoded,
+    Versioned,
+    decode_listed,
+    read_at_one_moment,
+    read_ranges,
+    register_types,
+)
 from raft_actors.addons.durable_actors.wrapping.wrappers import SETTINGS
 from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.common.failures import describe
 from raft_actors.errors import NotFound, RaftActorsError
-from raft_actors.kv import MISSING, Client, register_types
 from raft_actors.kv.errors import HistoryGone, ValueUnreadable
-from raft_actors.kv.types import Encoded, Versioned
 
 try:
     import pandas as pd

@@ -37,7 +37,6 @@ from raft_actors.addons.durable_actors.entities.caller.handles import (
 from raft_actors.addons.durable_actors.entities.placement import checked_options
 from raft_actors.addons.durable_actors.entities.present_call import is_in_a_host
 from raft_actors.addons.durable_actors.entities.routes import CollectionRoute, HostSpec
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, random_name
 from raft_actors.addons.durable_actors.process.advice import LOG, warn_once
 from raft_actors.addons.durable_actors.process.ray_process import is_actor_factory
@@ -49,6 +48,7 @@ from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import DURATION, TIME_LIMIT, checked
 from raft_actors.common.signatures import signature_of
 from raft_actors.errors import ConfigError
+from raft_actors.kv.errors import DurableActorError
 from raft_actors.network import ray_internals
 
 _KNOWN_DEPLOYMENTS: Final = weakref.WeakKeyDictionary[type, dict[str, str]]()

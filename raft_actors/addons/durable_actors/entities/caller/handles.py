@@ -32,22 +32,20 @@ from raft_actors.addons.durable_actors.entities.deletion import delete_from_outs
 from raft_actors.addons.durable_actors.entities.host.entity_object import EntityObject
 from raft_actors.addons.durable_actors.entities.host.host import host_of_this_thread
 from raft_actors.addons.durable_actors.entities.routes import CollectionRoute, no_method
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, messages_prefix
 from raft_actors.addons.durable_actors.messages.addresses import Addressed
 from raft_actors.addons.durable_actors.messages.backlog import wait_until_none_is_due
 from raft_actors.addons.durable_actors.scheduling.arguments import Arguments
 from raft_actors.addons.durable_actors.scheduling.scheduler import running_object
 from raft_actors.addons.durable_actors.scheduling.waiting import is_on_event_loop, submit_once
-from raft_actors.addons.durable_actors.store import loop_waiter_of, run, scope_of_name, thread_waiter_of
+from raft_actors.addons.durable_actors.store import Client, loop_waiter_of, run, scope_of_name, thread_waiter_of
 from raft_actors.addons.durable_actors.store_handles import CollectionHandle
 from raft_actors.addons.durable_actors.stored_names import note_old_handle
 from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import checked, number
 from raft_actors.common.clock import TimeLimit
 from raft_actors.errors import IncompatibleVersion, RaftActorsError, Timeout
-from raft_actors.kv import Client
-from raft_actors.kv.errors import InvalidArgument, UseAio
+from raft_actors.kv.errors import DurableActorError, InvalidArgument, UseAio
 from raft_actors.network.actors import connection
 from raft_actors.network.names import shell_command
 

@@ -33,12 +33,12 @@ from typing import Any, Final
 from raft_actors.addons.durable_actors.collection_keys import CollectionPlan, HostId
 from raft_actors.addons.durable_actors.entities.host.host import Host
 from raft_actors.addons.durable_actors.entities.routes import CollectionRoute, HostSpec
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.process.interface import LocalProcess
 from raft_actors.addons.durable_actors.scheduling.arguments import Arguments
 from raft_actors.addons.durable_actors.scheduling.copies import pickled_copy
 from raft_actors.addons.durable_actors.store import StandIn, StoreScope
 from raft_actors.common.process import start_daemon
+from raft_actors.kv.errors import DurableActorError
 
 END_S: Final = 5.0
 """The most seconds that the end of a test waits for a host, whose event loop may be blocked."""

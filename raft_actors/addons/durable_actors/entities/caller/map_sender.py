@@ -42,11 +42,10 @@ from raft_actors.addons.durable_actors.entities.rows import (
     packed_bytes,
     unpack,
 )
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.store import time_of_day_ms
 from raft_actors.common.signatures import annotation_advice
 from raft_actors.errors import IncompatibleVersion
-from raft_actors.kv.errors import InvalidArgument
+from raft_actors.kv.errors import DurableActorError, InvalidArgument
 
 OPEN_PIECES_MAX: Final = 4
 """For each host. With `PIECE_ENTITIES_MAX`, this bounds the work that other callers find ahead of them."""

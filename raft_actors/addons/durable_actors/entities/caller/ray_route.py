@@ -35,7 +35,6 @@ from raft_actors.addons.durable_actors.entities.placement import (
     waits_for_process,
 )
 from raft_actors.addons.durable_actors.entities.routes import CollectionRoute, HostSpec
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.process import actor_internals, package_files
 from raft_actors.addons.durable_actors.process.advice import LOG
 from raft_actors.addons.durable_actors.process.class_pickle import pickled_class
@@ -43,6 +42,7 @@ from raft_actors.addons.durable_actors.process.ray_process import find_actor
 from raft_actors.addons.durable_actors.store import scope_of
 from raft_actors.common.process import repeating
 from raft_actors.errors import RaftActorsError
+from raft_actors.kv.errors import DurableActorError
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.head import ask_head

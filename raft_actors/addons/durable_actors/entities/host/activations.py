@@ -42,7 +42,6 @@ from raft_actors.addons.durable_actors.entities.host.stream_items import items_f
 from raft_actors.addons.durable_actors.entities.host.suspects import EntitySuspects
 from raft_actors.addons.durable_actors.entities.host.thread_jobs import ThreadJob
 from raft_actors.addons.durable_actors.entities.present_call import PRESENT_CALL, EntityCall
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
 from raft_actors.addons.durable_actors.process.advice import warn_of_event
 from raft_actors.addons.durable_actors.process.interface import Process
@@ -51,7 +50,7 @@ from raft_actors.addons.durable_actors.scheduling.call_errors import interrupted
 from raft_actors.addons.durable_actors.settings import Method
 from raft_actors.addons.durable_actors.start.starting import Construction
 from raft_actors.addons.durable_actors.wrapping.wrappers import SETTINGS, methods_of
-from raft_actors.kv.errors import InvalidArgument
+from raft_actors.kv.errors import DurableActorError, InvalidArgument
 
 Release: TypeAlias = Literal["moved", "send", "wait"]
 """What a replaced host answers when a later host asks it for an entity:

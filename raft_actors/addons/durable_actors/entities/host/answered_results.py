@@ -31,10 +31,9 @@ from raft_actors.addons.durable_actors.entities.host.expiring_calls import resul
 from raft_actors.addons.durable_actors.entities.present_call import SeparateResult
 from raft_actors.addons.durable_actors.entities.task_ids import RECORD_TTL_S
 from raft_actors.addons.durable_actors.scheduling.pool import WorkerPool
-from raft_actors.addons.durable_actors.store import EncodedCommit, timeout_of
+from raft_actors.addons.durable_actors.store import MISSING, Client, EncodedCommit, timeout_of
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv import MISSING, Client
 from raft_actors.kv.errors import StoreFull
 
 ANSWERED_S: Final = 60.0

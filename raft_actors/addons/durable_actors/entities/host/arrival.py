@@ -15,8 +15,8 @@ from raft_actors.addons.durable_actors.entities.host.activation import Deactivat
 from raft_actors.addons.durable_actors.entities.host.activations import ReleaseRequest
 from raft_actors.addons.durable_actors.entities.host.context import Cause
 from raft_actors.addons.durable_actors.entities.present_call import EntityCall
-from raft_actors.addons.durable_actors.errors import Interrupted
 from raft_actors.addons.durable_actors.scheduling.arguments import Arguments, copy_arguments
+from raft_actors.kv.errors import Interrupted
 
 
 class _Deactivation(NamedTuple):

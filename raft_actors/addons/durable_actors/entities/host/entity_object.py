@@ -30,13 +30,12 @@ from raft_actors.addons.durable_actors.commit.owner import CurrentInstance
 from raft_actors.addons.durable_actors.entities.deletion import delete_from_within
 from raft_actors.addons.durable_actors.entities.host.context import Cause, EntityContext
 from raft_actors.addons.durable_actors.entities.host.deactivation import Deactivations
-from raft_actors.addons.durable_actors.errors import Interrupted
 from raft_actors.addons.durable_actors.records import RecordedEnding
 from raft_actors.addons.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, Latch, Timers
 from raft_actors.addons.durable_actors.settings import DurableSettings
 from raft_actors.addons.durable_actors.store import run
-from raft_actors.kv.errors import InvalidArgument
+from raft_actors.kv.errors import Interrupted, InvalidArgument
 
 
 class DeletionPending(Exception):

@@ -24,7 +24,7 @@ from raft_actors.addons.durable_actors.entities.host.context import Cause, Entit
 from raft_actors.addons.durable_actors.entities.host.expiring_calls import ExpiringCalls
 from raft_actors.addons.durable_actors.entities.host.shared_services import SharedServices
 from raft_actors.addons.durable_actors.entities.present_call import NO_CALL
-from raft_actors.addons.durable_actors.errors import ActorReplaced, KeyChanged
+from raft_actors.addons.durable_actors.errors import KeyChanged
 from raft_actors.addons.durable_actors.head import ActorHead
 from raft_actors.addons.durable_actors.layout import ActorManifest
 from raft_actors.addons.durable_actors.messages.dispatcher import is_waiting
@@ -32,7 +32,8 @@ from raft_actors.addons.durable_actors.messages.init_messages import prepare_mes
 from raft_actors.addons.durable_actors.process.advice import WARNINGS_MAX, warn_of_event
 from raft_actors.addons.durable_actors.start.loading import StoredState
 from raft_actors.addons.durable_actors.start.succession import StateSuccession
-from raft_actors.kv import MISSING
+from raft_actors.addons.durable_actors.store import MISSING
+from raft_actors.kv.errors import ActorReplaced
 
 
 class EntitySuccession(StateSuccession):

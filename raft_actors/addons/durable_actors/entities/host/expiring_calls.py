@@ -45,8 +45,7 @@ from raft_actors.addons.durable_actors.entities.task_ids import RECORD_TTL_S, is
 from raft_actors.addons.durable_actors.layout import DELETED, RESULTS
 from raft_actors.addons.durable_actors.records import CallsRecord, RecordedEnding
 from raft_actors.addons.durable_actors.settings import DurableSettings
-from raft_actors.addons.durable_actors.store import Expiring
-from raft_actors.kv import MISSING
+from raft_actors.addons.durable_actors.store import MISSING, Expiring
 
 CLOCK_SKEW_S: Final = 60.0
 """The most seconds by which a caller's clock may be ahead of a host's."""

@@ -35,9 +35,8 @@ from raft_actors.addons.durable_actors.commit.gathering import Gathering
 from raft_actors.addons.durable_actors.layout import KEYS_AT_ONCE
 from raft_actors.addons.durable_actors.scheduling.pool import WorkerPool
 from raft_actors.addons.durable_actors.scheduling.waiting import Latch, open_all
-from raft_actors.addons.durable_actors.store import EncodedCommit
+from raft_actors.addons.durable_actors.store import Client, EncodedCommit
 from raft_actors.errors import OperationError, RaftActorsError, ServiceUnavailable
-from raft_actors.kv import Client
 
 GROUP_BYTES_MAX: Final = 1024 * 1024
 GATHERED_MAX: Final = 64

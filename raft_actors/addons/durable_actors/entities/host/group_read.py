@@ -19,10 +19,8 @@ from typing import Final
 from raft_actors.addons.durable_actors.commit.gathering import Gathering
 from raft_actors.addons.durable_actors.entities.host.group_commit import GAP_S_MAX
 from raft_actors.addons.durable_actors.layout import ActorKeys
-from raft_actors.addons.durable_actors.store import read_ranges
+from raft_actors.addons.durable_actors.store import Client, Encoded, Versioned, read_ranges
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv import Client
-from raft_actors.kv.types import Encoded, Versioned
 
 STATES_MAX: Final = 128
 WAIT_S_MAX: Final = 0.05

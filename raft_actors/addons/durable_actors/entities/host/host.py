@@ -57,7 +57,6 @@ from raft_actors.addons.durable_actors.entities.host.row_group import outcomes_o
 from raft_actors.addons.durable_actors.entities.order import CallReference, EarlierCalls
 from raft_actors.addons.durable_actors.entities.present_call import EntityCall, SeparateResult
 from raft_actors.addons.durable_actors.entities.rows import RowOutcome
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.layout import messages_prefix
 from raft_actors.addons.durable_actors.messages.dispatcher import Dispatcher, is_waiting
 from raft_actors.addons.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
@@ -69,6 +68,7 @@ from raft_actors.addons.durable_actors.scheduling.waiting import Latch, Suspendi
 from raft_actors.client.timeouts import finite_s
 from raft_actors.common.process import trim_memory
 from raft_actors.errors import HeadUnreachable
+from raft_actors.kv.errors import DurableActorError
 from raft_actors.recording.schema import HOST_START, HOST_STOP
 
 TRIM_AFTER_CALLS: Final = 256

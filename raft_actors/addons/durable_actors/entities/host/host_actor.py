@@ -160,7 +160,7 @@ def forbid_exit_actor() -> None:
 
 def _reject_exit() -> None:
     """The new code of `exit_actor`. Runs with the globals of Ray's module, so it has to import the error itself."""
-    from raft_actors.addons.durable_actors.errors import DurableActorError  # noqa: PLC0415
+    from raft_actors.kv.errors import DurableActorError  # noqa: PLC0415
 
     raise DurableActorError(
         "an entity cannot call exit_actor, because it shares its process: return or raise an Exception instead, and "

@@ -25,10 +25,10 @@ from typing import Final
 from raft_actors.addons.durable_actors.collection_keys import CollectionPlan, HostId, hosts_in
 from raft_actors.addons.durable_actors.entities.placement import node_of, preferred_nodes, waits_for_process
 from raft_actors.addons.durable_actors.entities.routes import CollectionRoute, HostSpec
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.process.advice import LOG, logging_errors, warn_of_event
 from raft_actors.client.timeouts import limit_s
 from raft_actors.cluster.nodes import draining_nodes
+from raft_actors.kv.errors import DurableActorError
 from raft_actors.network.actors import head_timeout
 
 POLL_S: Final = 1.0

@@ -37,9 +37,8 @@ from raft_actors.addons.durable_actors.monitoring.notes import latest_warnings
 from raft_actors.addons.durable_actors.monitoring.recording import WAIT_S_MAX
 from raft_actors.addons.durable_actors.process.advice import logging_errors
 from raft_actors.addons.durable_actors.process.interface import Process
-from raft_actors.addons.durable_actors.store import RemoteRecorder, recorder_of
+from raft_actors.addons.durable_actors.store import Client, RemoteRecorder, recorder_of, value_of
 from raft_actors.common.process import start_daemon
-from raft_actors.kv import Client, value_of
 
 CHECK_EVERY_S: Final = 1.0
 OVERLOADED_ABOVE: Final = 1000

@@ -43,10 +43,11 @@ from raft_actors.addons.durable_actors.entities.rows import (
     packed_bytes,
     unpack,
 )
-from raft_actors.addons.durable_actors.errors import Interrupted, StateRejected
+from raft_actors.addons.durable_actors.errors import StateRejected
 from raft_actors.addons.durable_actors.settings import Method
 from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS
 from raft_actors.errors import RaftActorsError
+from raft_actors.kv.errors import Interrupted
 
 # A call begins no further row once it has reached one of these three limits.
 RUN_S_MAX: Final = 0.1

@@ -33,7 +33,7 @@ from raft_actors.addons.durable_actors.entities.host.entity_recording import Ent
 from raft_actors.addons.durable_actors.entities.host.expiring_calls import ExpiringCalls
 from raft_actors.addons.durable_actors.entities.host.group_commit import GroupCommitter
 from raft_actors.addons.durable_actors.entities.host.group_read import GroupReader
-from raft_actors.addons.durable_actors.errors import Interrupted, KeyChanged, StateRejected
+from raft_actors.addons.durable_actors.errors import KeyChanged, StateRejected
 from raft_actors.addons.durable_actors.layout import ActorKeys
 from raft_actors.addons.durable_actors.monitoring.measuring import ActorObserver
 from raft_actors.addons.durable_actors.process.advice import renew_event, warn_of_event
@@ -43,9 +43,8 @@ from raft_actors.addons.durable_actors.start.crashes import CrashHistory
 from raft_actors.addons.durable_actors.start.dependencies import Dependencies, StartHook
 from raft_actors.addons.durable_actors.start.starting import Construction
 from raft_actors.addons.durable_actors.start.succession import StateSuccession
-from raft_actors.addons.durable_actors.store import time_of_day_ms
-from raft_actors.kv.errors import StoreFull
-from raft_actors.kv.types import Encoded, Versioned
+from raft_actors.addons.durable_actors.store import Encoded, Versioned, time_of_day_ms
+from raft_actors.kv.errors import Interrupted, StoreFull
 
 
 class SharedConnection(StoreConnection):

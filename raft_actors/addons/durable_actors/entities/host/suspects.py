@@ -28,9 +28,9 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Final
 
-from raft_actors.addons.durable_actors.errors import DurableActorError
 from raft_actors.addons.durable_actors.process.advice import log_error
 from raft_actors.addons.durable_actors.process.interface import Process
+from raft_actors.kv.errors import DurableActorError
 
 NOTE_ALL_S: Final = 10.0
 """Seconds for which a restarted host notes every entity. Ray's retries arrive in that time."""

@@ -12,7 +12,7 @@ from collections.abc import Collection
 from types import MemberDescriptorType
 from typing import Any, Final
 
-from raft_actors.addons.durable_actors.errors import DurableActorError
+from raft_actors.kv.errors import DurableActorError
 
 WHOLE: Final = "__state__"
 """The name of the only saved "attribute" if `__getstate__` returns something other than a dict of attributes."""

@@ -29,7 +29,7 @@ from xxhash import xxh3_64_intdigest
 
 from raft_actors.addons.durable_actors.layout import CHUNKS, Changes, damaged
 from raft_actors.addons.durable_actors.state.changes.pieces import CHUNK_BYTES, Pieces, frame_start, size_of
-from raft_actors.kv import MISSING
+from raft_actors.addons.durable_actors.store import MISSING
 
 if TYPE_CHECKING:
     from raft_actors.addons.durable_actors.state.changes.packing import DividedPickle

@@ -60,10 +60,9 @@ from raft_actors.addons.durable_actors.state.objects.primitives import Author
 from raft_actors.addons.durable_actors.state.objects.references import SavedReference
 from raft_actors.addons.durable_actors.state.objects.unsaveable import Unsaveable, cannot_be_saved
 from raft_actors.addons.durable_actors.state.warnings.losses import ENTRIES_MAX, LossCheck, warn_of_losses
-from raft_actors.addons.durable_actors.store import PickleForbidden
+from raft_actors.addons.durable_actors.store import Encoded, PickleForbidden
 from raft_actors.addons.durable_actors.table import Table, TableUses, UnreadEntry
 from raft_actors.kv.errors import ValueUnreadable
-from raft_actors.kv.types import Encoded
 
 HELD_ENTRIES_WARNING: Final = 1000
 """The actor logs a warning when something that is not saved, such as a thread or a transient attribute, refers to this

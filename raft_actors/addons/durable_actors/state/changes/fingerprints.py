@@ -44,9 +44,8 @@ from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final, cast
 
 from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS, TypeKind, cached_names, imported, kind_of
-from raft_actors.addons.durable_actors.store import memory_of, options_of, reduce_by_rule
+from raft_actors.addons.durable_actors.store import Client, memory_of, options_of, reduce_by_rule
 from raft_actors.addons.durable_actors.store_handles import CollectionHandle, OwnStore, StoreHandle
-from raft_actors.kv import Client
 
 OBJECTS_MAX: Final = 50_000
 DEEP_OBJECTS_MAX: Final = 2_000_000

@@ -19,7 +19,7 @@ import msgpack
 from raft_actors.addons.durable_actors.layout import TABLES, Changes, damaged
 from raft_actors.addons.durable_actors.state.changes.chunks import ChunkedValues
 from raft_actors.addons.durable_actors.state.changes.pieces import Pieces, size_of
-from raft_actors.kv import MISSING
+from raft_actors.addons.durable_actors.store import MISSING
 
 PAGE: Final = "p"
 """Begins the last component of a page's key. The key of a single entry ends in the entry's number alone, in hex."""

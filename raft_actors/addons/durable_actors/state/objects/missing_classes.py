@@ -16,8 +16,7 @@ from raft_actors.addons.durable_actors.layout import damaged
 from raft_actors.addons.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.addons.durable_actors.state.objects.finders import find_only_tables
 from raft_actors.addons.durable_actors.state.objects.parts import reachable
-from raft_actors.addons.durable_actors.store import PickleForbidden, fill_array
-from raft_actors.kv.types import Encoded, ValueKind
+from raft_actors.addons.durable_actors.store import Encoded, PickleForbidden, ValueKind, fill_array
 
 
 def readable_attributes(tracker: ChangeTracker, *, allow_pickle: bool) -> dict[str, Any]:

@@ -57,9 +57,11 @@ from raft_actors.addons.durable_actors.state.warnings.losses import CLASSES_MAX
 from raft_actors.addons.durable_actors.state.warnings.removed_attributes import warn_of_removed
 from raft_actors.addons.durable_actors.store import (
     INT64_MAX,
+    Encoded,
     Finder,
     Outdated,
     Rejected,
+    ValueKind,
     decode_unchecked,
     encode_value,
     load_each,
@@ -71,7 +73,6 @@ from raft_actors.addons.durable_actors.stored_names import (
     LoadContext,
 )
 from raft_actors.addons.durable_actors.table import Table
-from raft_actors.kv.types import Encoded, ValueKind
 
 OPAQUE: Final = bytes([ValueKind.OPAQUE])
 """The first byte of an encoded value that is a pickle."""

@@ -53,6 +53,7 @@ from raft_actors.addons.durable_actors.state.warnings.losses import CLASSES_MAX
 from raft_actors.addons.durable_actors.state.warnings.removed_attributes import Watched, is_watched, watch
 from raft_actors.addons.durable_actors.store import (
     IN_DEFINITION,
+    Client,
     Reducer,
     Rejected,
     attributes_of,
@@ -70,7 +71,6 @@ from raft_actors.addons.durable_actors.stored_names import (
     load_table,
 )
 from raft_actors.addons.durable_actors.table import Table
-from raft_actors.kv import Client
 
 _OWN_REDUCTION: Final = methodcaller("__reduce_ex__", pickle.HIGHEST_PROTOCOL)
 _OF_THE_PROCESS: Final = (

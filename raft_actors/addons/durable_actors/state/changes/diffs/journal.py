@@ -19,7 +19,7 @@ from typing import Final
 
 from raft_actors.addons.durable_actors.layout import Changes, damaged
 from raft_actors.addons.durable_actors.state.changes.pieces import CHUNK_BYTES
-from raft_actors.kv import MISSING
+from raft_actors.addons.durable_actors.store import MISSING
 
 SEGMENT_BYTES_MIN: Final = 1024
 SPARE_BYTES_MIN: Final = 2048
