@@ -56,10 +56,10 @@ from raft_actors.errors import UnknownStore, UnsupportedEnvironment
 from raft_actors.kv.cli.plugins import Plugin, plugins
 from raft_actors.kv.cli.ray_connection import home_folder, sends_token, token_source
 from raft_actors.kv.lifecycle import runs_own_class
-from raft_actors.network import cli_internals, local_ray_internals, serve_internals  # noqa: F401 - extend ABILITIES
+from raft_actors.network import cli_internals, local_ray_internals, serve_internals  # noqa: F401 - extend PRIVATE_APIS
 from raft_actors.network.actors import ask, find_actor, get, wait_for_all
 from raft_actors.network.names import keeper_name, peer_name, server_name, shell_command, shell_words
-from raft_actors.network.ray_internals import ABILITIES
+from raft_actors.network.ray_internals import PRIVATE_APIS
 from raft_actors.protocol.rejections import HUNG_CALL_ADVICE
 from raft_actors.storage.inspection import member_path
 
@@ -126,7 +126,7 @@ class Findings:
 
 def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
     """Runs all checks once, within `timeout_s`. If the group is not running, the checks of its members are skipped."""
-    added = plugins()  # first, because importing them takes time, and adds their abilities to `ABILITIES`
+    added = plugins()  # first, because importing them takes time, and adds their private APIs to `PRIVATE_APIS`
     step_s = STEP_SHARE * timeout_s
     limit = TimeLimit(timeout_s)
     found = Findings(
@@ -164,10 +164,10 @@ def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
 
 
 def _examine_ray(found: Findings) -> None:
-    """Reports the abilities that are lost with this release of Ray, which is the same on all nodes."""
-    for ability in ABILITIES:
-        if (problem := ability.problem()) is not None:
-            (found.problems if ability.is_essential else found.risks).append(problem)
+    """Reports the private APIs that are missing from this release of Ray, which is the same on all nodes."""
+    for api in PRIVATE_APIS:
+        if (problem := api.problem()) is not None:
+            (found.problems if api.is_essential else found.risks).append(problem)
 
 
 def _examine_group(found: Findings, timeout_s: float) -> None:

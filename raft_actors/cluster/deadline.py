@@ -6,7 +6,7 @@ number begins the default 60 s anew. If the member crashes at 900 MB and begins 
 progress, so a member that keeps crashing cannot make the start wait for ever.
 
 A start also has waits that do not count. For example, Ray takes two minutes to install a `runtime_env` on the nodes,
-and `installing` moves the deadline by that time. The keeper reports similar waits of its own, which `excuse` adds.
+and `installing` moves the deadline by that time. The keeper reports similar waits of its own, which `extend` adds.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class WaitingClock(Protocol):
 class Deadline(TimeLimit):
     """The time at which a call gives up, on the monotonic clock.
 
-    The keeper reports time that does not count towards the timeout (`StartProgress.excused_s`). The deadline is
+    The keeper reports time that does not count towards the timeout (`StartProgress.extension_s`). The deadline is
     extended by as much of that time as passes while this start is polling the keeper.
     """
 
@@ -57,8 +57,8 @@ class Deadline(TimeLimit):
         self.is_default = isinstance(timeout_s, UseDefault)
         """Whether the caller gave no timeout."""
         super().__init__(self.timeout_s, self.clock.monotonic)
-        self._excused_s: float | None = None
-        """The total that `excuse` received last; None before its first call."""
+        self._extension_s: float | None = None
+        """The total that `extend` received last; None before its first call."""
         self._highest: dict[Hashable, float] = {}
         """The highest amount that each step has reached."""
         self._advanced_s = self.clock.monotonic()
@@ -90,11 +90,11 @@ class Deadline(TimeLimit):
             return f"within {self.timeout_s:.0f} s of its last progress"
         return f"within {self.timeout_s:.0f} s"
 
-    def excuse(self, total_s: float) -> None:
+    def extend(self, total_s: float) -> None:
         """Extends the deadline. `total_s` is the keeper's running total, which resets when Ray restarts the keeper."""
-        if self._excused_s is not None:
-            self.at_s += max(0.0, total_s - self._excused_s)
-        self._excused_s = total_s
+        if self._extension_s is not None:
+            self.at_s += max(0.0, total_s - self._extension_s)
+        self._extension_s = total_s
 
     @contextmanager
     def installing(self, what: str, install_s_max: float, report: Callable[[str], None]) -> Iterator[float]:

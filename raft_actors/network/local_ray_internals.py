@@ -1,6 +1,6 @@
 """The private names of Ray that the demo, the bench and tests need to start a local Ray and keep it quiet.
 
-ray_internals.py explains an `Ability`.
+ray_internals.py explains a `PrivateAPI`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from raft_actors.common.signatures import signature_of
 from raft_actors.network import ray_internals
-from raft_actors.network.ray_internals import Ability
+from raft_actors.network.ray_internals import PrivateAPI
 
 
 @contextmanager
@@ -29,7 +29,7 @@ def outside_the_job() -> Iterator[None]:
             os.environ["RAY_JOB_CONFIG_JSON_ENV_VAR"] = job
 
 
-AGENT_PORTS: Final = Ability(
+AGENT_PORTS: Final = PrivateAPI(
     "ray._private:services",
     "ray._private.services:start_raylet",
     "ray._private.utils:get_dashboard_dependency_error",
@@ -84,7 +84,7 @@ def _is_free(port: int) -> bool:
     return True
 
 
-REPORT_FILTER: Final = Ability(
+REPORT_FILTER: Final = PrivateAPI(
     "ray._private.worker:print_to_stdstream", loss="Ray reports each process that the demo kills on purpose"
 )
 

@@ -1,16 +1,16 @@
 """The private names of Ray Serve that task consumers need. They are here, because `raft-kv doctor` checks them, and
 may not import raft_actors/serve.
 
-ray_internals.py explains an `Ability`.
+ray_internals.py explains a `PrivateAPI`.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from raft_actors.network.ray_internals import Ability
+from raft_actors.network.ray_internals import PrivateAPI
 
-TASK_CONSUMERS: Final = Ability(
+TASK_CONSUMERS: Final = PrivateAPI(
     "ray/serve/task_consumer.py:initialize_callable",
     loss="a consumer of Serve tasks may start before its replica is configured, and get no health checks",
 )

@@ -41,7 +41,7 @@ def private_names(file: Source) -> set[str]:
 
 def test_no_other_file_uses_a_private_name(ours: Sources) -> None:
     found = {file.path: names for file in ours.files if file.path not in HOMES and (names := private_names(file))}
-    assert not found, f"move these into one of {HOMES}, with an Ability that says what is lost without them"
+    assert not found, f"move these into one of {HOMES}, with a PrivateAPI that says what is lost without them"
 
 
 def test_ray_internals_imports_no_private_name(ours: Sources) -> None:

@@ -102,7 +102,7 @@ def start_group(options: GroupOptions, given: Mapping[str, Any], deadline: Deadl
     `ConfigError`, `IncompatibleVersion`, `StartTimeout`, `StartFailed`, `NotFound` or `UnsupportedEnvironment`.
     """
     require_ray()
-    ray_internals.require_essential_abilities()
+    ray_internals.require_essential_apis()
     if options.record_dir is not None and find_actor(recorder_name(options.group)) is None:
         check_record_dir(options.group, options.record_dir, deadline)  # the recorder starts only after the members
     given = {option: value for option, value in given.items() if option not in DYNAMIC_SETTINGS}
@@ -152,7 +152,7 @@ def _start_or_attach(
 
     while True:
         progress = _next_progress(keeper, options.group, deadline, progress)
-        deadline.excuse(progress["excused_s"])
+        deadline.extend(progress["extension_s"])
         if progress["rejection"] is not None:
             request, rejection = progress["rejection"]
             time.sleep(REJECTION_KEPT_S)

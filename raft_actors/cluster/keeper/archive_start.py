@@ -18,7 +18,7 @@ running then, and its own keeper would take the archive away from it.
 4. `poll` is called once the members run, until the generation is *restorable*: the archive holds a snapshot for it.
 
 A *cluster* is one Raft history, with an id of its own. A restore creates a new cluster, so the nodes may hold
-directories of several clusters. A `Held` is a node with one directory on it, and a `Holds` is that directory's content.
+directories of several clusters. A `Held` is a node with one directory on it.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ from raft_actors.core.types import DirectoryId, EntryId, MemberId
 from raft_actors.errors import ArchiveInUse, BucketError, BucketUnsupported, RaftActorsError
 from raft_actors.network.names import shell_command
 from raft_actors.protocol.application_messages import OTHER_VERSION
-from raft_actors.storage.inspection import Holds
+from raft_actors.storage.inspection import DirectoryContent
 from raft_actors.storage.starts import merge_starts
 
 LOG: Final = logging.getLogger("raft_actors.keeper")
@@ -94,18 +94,20 @@ class LocalState(NamedTuple):
 
 
 def local_state(
-    held: Sequence[Held], contents: Sequence[Holds | str], members: int, replaced_cluster: str | None = None
+    held: Sequence[Held], contents: Sequence[DirectoryContent | str], members: int, replaced_cluster: str | None = None
 ) -> LocalState:
     """Groups directories by cluster. `contents` has, for each directory, its content or the reason it is unreadable."""
     directories: dict[bytes | None, list[Held]] = {}
-    readable: dict[bytes, dict[DirectoryId | None, Holds]] = {}
-    for each, holds in zip(held, contents, strict=True):
-        if isinstance(holds, Holds) and holds.cluster is not None:
-            cluster_id = bytes.fromhex(holds.cluster)
+    readable: dict[bytes, dict[DirectoryId | None, DirectoryContent]] = {}
+    for each, content in zip(held, contents, strict=True):
+        if isinstance(content, DirectoryContent) and content.cluster is not None:
+            cluster_id = bytes.fromhex(content.cluster)
             directories.setdefault(cluster_id, []).append(each)
             logs = readable.setdefault(cluster_id, {})
             # Of two copies of one directory, keep the copy with the newer log.
-            logs[each[1].directory_id] = max(holds, logs.get(each[1].directory_id, holds), key=lambda holds: holds.last)
+            logs[each[1].directory_id] = max(
+                content, logs.get(each[1].directory_id, content), key=lambda content: content.last
+            )
         else:
             directories.setdefault(None, []).append(each)
     unreadable = {found.directory_id for _, found in directories.get(None, [])}
@@ -115,40 +117,40 @@ def local_state(
     return LocalState(directories, clusters, is_opaque, list(_survivors(held, contents)))
 
 
-def _survivors(held: Sequence[Held], contents: Sequence[Holds | str]) -> Iterator[Survivor]:
+def _survivors(held: Sequence[Held], contents: Sequence[DirectoryContent | str]) -> Iterator[Survivor]:
     """Yields the directories that a recovery may continue from. Skips a member that was removed, or that has stopped
     after a failure, because its state may have diverged."""
-    for position, ((_, found), holds) in enumerate(zip(held, contents, strict=True)):
-        if isinstance(holds, str) or holds.cluster is None or holds.configuration is None:
+    for position, ((_, found), content) in enumerate(zip(held, contents, strict=True)):
+        if isinstance(content, str) or content.cluster is None or content.configuration is None:
             continue
-        is_sound = holds.stopped is None or OTHER_VERSION in holds.stopped  # a refusal has changed nothing
-        if is_sound and holds.configuration.find(found.member_id) is not None:
+        is_sound = content.stopped is None or OTHER_VERSION in content.stopped  # a refusal has changed nothing
+        if is_sound and content.configuration.find(found.member_id) is not None:
             yield Survivor(
                 member_id=found.member_id,
                 position=position,
-                members=len(holds.configuration.slots()),
-                cluster_id=bytes.fromhex(holds.cluster),
-                last=holds.last,
-                starts=holds.starts,
+                members=len(content.configuration.slots()),
+                cluster_id=bytes.fromhex(content.cluster),
+                last=content.last,
+                starts=content.starts,
             )
 
 
 def _local_data(
-    cluster_id: bytes, logs: Mapping[DirectoryId | None, Holds], unreadable: Set[DirectoryId | None]
+    cluster_id: bytes, logs: Mapping[DirectoryId | None, DirectoryContent], unreadable: Set[DirectoryId | None]
 ) -> LocalData:
-    newest = max(logs.values(), key=lambda holds: holds.last)
+    newest = max(logs.values(), key=lambda content: content.last)
     assert newest.configuration is not None, "a directory of a cluster has a configuration"
     voters = {member.directory_id for member in newest.configuration.voters()}
     needed = majority(len(voters))
     # A leader's log is at least as up to date as those of a majority (Raft §5.4.1). So if three voters' logs end at 5,
     # 7 and 9, then the next leader's log ends at 7 or later, and `last` is 7.
-    ends = sorted(holds.last for directory_id, holds in logs.items() if directory_id in voters)
+    ends = sorted(content.last for directory_id, content in logs.items() if directory_id in voters)
     is_known = len(ends) >= needed  # a majority holds every committed entry
     return LocalData(
         cluster_id=cluster_id,
         has_majority=len(voters.intersection({*logs, *unreadable})) >= needed,
         last=ends[needed - 1] if is_known else None,
-        starts=merge_starts(holds.starts for holds in logs.values()),
+        starts=merge_starts(content.starts for content in logs.values()),
     )
 
 
@@ -175,9 +177,9 @@ class ReviewFindings(NamedTuple):
 
 
 class DeadlineExtension:
-    """Adds up *excused* time: time in which a slow step, such as a download, keeps making progress.
+    """Adds up the time in which a slow step, such as a download, keeps making progress.
 
-    Excused time does not count towards the start's timeout.
+    That time does not count towards the start's timeout.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -189,7 +191,7 @@ class DeadlineExtension:
         """When `note` was last called, and when it last saw progress."""
 
     def begin(self) -> None:
-        """Begins a step. The time since the previous step is not excused."""
+        """Begins a step. The time since the previous step is not added."""
         self._checked_s = self._advanced_s = self._clock()
         self._seen.clear()
 
@@ -303,9 +305,9 @@ class ArchiveStart:
         options = self._options
         held = placement.directories_with_data(reports)
         contents = self._nodes.read_contents(held, READ_S)
-        for (node, found), holds in zip(held, contents, strict=True):
-            if isinstance(holds, str) and holds.startswith(NOT_READ):
-                raise Undecided(f"member {found.member_id} on node {node.address}: {holds}")
+        for (node, found), content in zip(held, contents, strict=True):
+            if isinstance(content, str) and content.startswith(NOT_READ):
+                raise Undecided(f"member {found.member_id} on node {node.address}: {content}")
         local = local_state(held, contents, options.members, replaced_cluster)
         # `is_opaque`: too much of the data is unreadable. `own_point`: a restore point in the group's own archive.
         if held and (self._archive is None or (local.is_opaque and options.own_point is None)):
@@ -346,11 +348,11 @@ class ArchiveStart:
         self._findings = ReviewFindings(reports, held, local, outdated, preview)
         return Review(placement.without(reports, outdated), restored)
 
-    def _require_same_origin(self, contents: Sequence[Holds | str], resumed: Sequence[bytes | None]) -> None:
+    def _require_same_origin(self, contents: Sequence[DirectoryContent | str], resumed: Sequence[bytes | None]) -> None:
         """Raises `ConfigError` if another `restore_from` has created one of the `resumed` clusters."""
-        for holds in contents:
-            if isinstance(holds, Holds) and bytes.fromhex(holds.cluster or "") in resumed:
-                repetition.require_same_origin(self._options, repetition.origin_in(holds.configuration))
+        for content in contents:
+            if isinstance(content, DirectoryContent) and bytes.fromhex(content.cluster or "") in resumed:
+                repetition.require_same_origin(self._options, repetition.origin_in(content.configuration))
 
     def _open_unchecked(self, reports: Sequence[NodeReport], local: LocalState) -> Review:
         """Lets the members open the local data without a decision about an archive."""
@@ -527,7 +529,7 @@ class ArchiveStart:
         self.progress = "; ".join(
             f"member {each} waits for a node with {pin_in_words(pin)}" for each, pin in pins.items()
         )
-        self._wait_for_nodes(reports, self._now_s() + MINORITY_S, is_excused=False)
+        self._wait_for_nodes(reports, self._now_s() + MINORITY_S, extends_deadline=False)
         raise Undecided(self.progress)
 
     def _wait_for_a_majority(self, reports: Sequence[NodeReport]) -> None:
@@ -540,18 +542,18 @@ class ArchiveStart:
                 f"only a minority of the members' data was found; waiting up to {MINORITY_S:.0f} s for nodes with the "
                 "rest"
             )
-            self._wait_for_nodes(reports, self._minority_until_s, is_excused=True)
+            self._wait_for_nodes(reports, self._minority_until_s, extends_deadline=True)
             raise Undecided(self.progress)
 
-    def _wait_for_nodes(self, reports: Sequence[NodeReport], until_s: float, *, is_excused: bool) -> None:
+    def _wait_for_nodes(self, reports: Sequence[NodeReport], until_s: float, *, extends_deadline: bool) -> None:
         """Returns when a node has joined or left, or at `until_s`."""
         self._waited_for = self.progress
         self.extension.begin()
         while self._now_s() < until_s and {node.node_id for node in self._nodes.live()} == _node_ids(reports):
             if self._stop.wait(5 * self._poll_s):
                 return
-            if is_excused:
-                self.extension.note(None)  # a wait has only one state, which is excused for up to `STALLED_S`
+            if extends_deadline:
+                self.extension.note(None)  # a wait has only one state, so it adds at most `STALLED_S`
 
     def _call(self, step: str, *arguments: Any) -> Any:
         """Calls the restorer's method `step`, and reports its progress while waiting. Raises the method's own error."""

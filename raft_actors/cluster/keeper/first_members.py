@@ -21,7 +21,7 @@ from raft_actors.cluster.members.placement import Held
 from raft_actors.cluster.nodes import NodeReport, pin_to_address
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.types import MemberId
-from raft_actors.storage.inspection import Holds
+from raft_actors.storage.inspection import DirectoryContent
 
 Pin = Mapping[str, Any]
 """The actor options that tie a member to a node."""
@@ -65,7 +65,11 @@ def _directories_of_other_clusters(context: KeeperContext, reports: Sequence[Nod
     if state.cluster is None or not unopened:
         return []
     read = zip(unopened, context.ports.nodes.read_contents(unopened), strict=True)
-    return [held for held, holds in read if isinstance(holds, Holds) and holds.cluster not in (None, state.cluster)]
+    return [
+        held
+        for held, content in read
+        if isinstance(content, DirectoryContent) and content.cluster not in (None, state.cluster)
+    ]
 
 
 def _open_directories(context: KeeperContext, answers: Answers, reports: Sequence[NodeReport]) -> list[Pin]:
@@ -115,7 +119,7 @@ def _newest_directory(context: KeeperContext, member_id: MemberId, held: Sequenc
     locating.py switches to the directory that the members' logs name.
     """
     contents = context.ports.nodes.read_contents(held)
-    readable = [(holds.last, at) for at, holds in enumerate(contents) if not isinstance(holds, str)]
+    readable = [(content.last, at) for at, content in enumerate(contents) if not isinstance(content, str)]
     if not readable:
         raise RuntimeError(placement.several_directories(member_id, held))
     return held[max(readable)[1]]

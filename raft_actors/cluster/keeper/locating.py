@@ -20,7 +20,7 @@ from raft_actors.cluster.members import placement
 from raft_actors.cluster.members.placement import Held
 from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.core.entries import Member
-from raft_actors.storage.inspection import Holds
+from raft_actors.storage.inspection import DirectoryContent
 
 
 def recreate_members(context: KeeperContext, answers: Answers) -> None:
@@ -63,10 +63,10 @@ def _take_newer_configuration(context: KeeperContext, answers: Answers, unlisted
     one. For example, a Ray cluster restarts, and the first node to join has only the directory of a member that was
     removed long ago."""
     state = context.state
-    for holds in context.ports.nodes.read_contents(unlisted):
+    for content in context.ports.nodes.read_contents(unlisted):
         cluster, index = state.configuration_id
-        if isinstance(holds, Holds) and holds.cluster == cluster and holds.configuration_index > index:
-            state.configuration, state.configuration_id = holds.configuration, (cluster, holds.configuration_index)
+        if isinstance(content, DirectoryContent) and content.cluster == cluster and content.configuration_index > index:
+            state.configuration, state.configuration_id = content.configuration, (cluster, content.configuration_index)
     describing.update_settings(context, answers)
 
 
@@ -114,10 +114,10 @@ def _reason_not_to_open(
 
     On such a copy, the member would have forgotten votes and entries that the other members rely on.
     """
-    (holds,) = context.ports.nodes.read_contents([held])
+    (content,) = context.ports.nodes.read_contents([held])
     acknowledged = context.reconciler.acknowledged.get(member.directory_id, 0)
-    if not isinstance(holds, str) and holds.last.index < acknowledged:
-        return placement.old_directory(held, holds.last.index, acknowledged)
+    if not isinstance(content, str) and content.last.index < acknowledged:
+        return placement.old_directory(held, content.last.index, acknowledged)
     return context.surveyor.reason_to_delay(member.member_id, reports)
 
 

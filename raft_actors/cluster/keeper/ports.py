@@ -47,7 +47,7 @@ from raft_actors.network.actors import answers_of, cancel_unfinished, this_node_
 from raft_actors.network.head import ask_head
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import (
-    Holds,
+    DirectoryContent,
     inspect_directory,
     inspect_with,
     member_path,
@@ -154,7 +154,7 @@ class Nodes:
         answers |= dict.fromkeys(machines.keys() & self._overdue.keys(), NO_ANSWER)
         return {address: why for address, why in answers.items() if why is not None}
 
-    def read_contents(self, held: Sequence[Held], stall_s: float | None = None) -> list[Holds | str]:
+    def read_contents(self, held: Sequence[Held], stall_s: float | None = None) -> list[DirectoryContent | str]:
         """Waits until nothing has been read for `stall_s`. Without `stall_s`, waits only `PROBE_TIMEOUT_S` in all: that
         is for a check which a start can do without, and which is not worth reading a large state twice."""
         deadline = Deadline(PROBE_TIMEOUT_S) if stall_s is None else Deadline(USE_DEFAULT, stall_s)

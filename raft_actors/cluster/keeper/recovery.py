@@ -45,7 +45,7 @@ def watch_majority(context: KeeperContext, answers: Answers) -> str | None:
             state.began = "resumed"
     since_s = now_s if state.lost_majority is None else state.lost_majority.since_s
     state.lost_majority = LostMajority(voters, since_s)
-    state.excused_s = min(now_s - since_s, lost_majority.NODES_WAIT_S)
+    state.extension_s = min(now_s - since_s, lost_majority.NODES_WAIT_S)
     reason = lost_majority.reason_to_recover(state, voters, now_s - since_s)
     if reason is not None and context.ports.actors.has_quorum():  # the keeper's configuration is outdated
         state.lost_majority = None

@@ -219,7 +219,7 @@ class KeeperState:
     """Warnings about the failures that a new group would not survive, such as two members on one machine."""
     location_risks: Sequence[str] = ()
     """Warnings about an existing group's data that the next Ray cluster may not find."""
-    excused_s: float = 0.0
+    extension_s: float = 0.0
     """The part of the wait for lost nodes that does not count towards a start's timeout."""
 
     @property

@@ -65,7 +65,7 @@ class Supervisor:
             "ready": (health.running, self._options.members if health.members is None else health.members),
             "began": state.began,
             "loss": None if state.recovery is None else state.recovery.loss,
-            "excused_s": 0.0 if archive is None else archive.extension.total_s + state.excused_s,
+            "extension_s": 0.0 if archive is None else archive.extension.total_s + state.extension_s,
             "warnings": [*state.placement_risks, *state.location_risks, *(() if archive is None else archive.warnings)],
             "failed": [int(member_id) for member_id in health.failed],
             "stopped": [int(member_id) for member_id in health.stopped],

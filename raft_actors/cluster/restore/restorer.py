@@ -245,7 +245,7 @@ class Restorer:
             "ready": (0, self._options.members),
             "began": "resumed",
             "loss": None,
-            "excused_s": 0.0,
+            "extension_s": 0.0,
             "warnings": [],
             "failed": [],
             "stopped": [],

@@ -66,7 +66,7 @@ class StartProgress(TypedDict):
     """What the keeper found; never "running" or "recovered"."""
     loss: str | None
     """What the latest recovery has continued from and may have lost; None if no recovery has replaced the data."""
-    excused_s: float
+    extension_s: float
     """Seconds so far that do not count towards the start's timeout, such as waiting for the archive's current owner and
     downloading the archive."""
     warnings: list[str]

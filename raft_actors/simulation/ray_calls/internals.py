@@ -1,4 +1,4 @@
-"""The private names of Ray that only a simulation uses. raft_actors/network/ray_internals.py explains abilities."""
+"""The private names of Ray that only a simulation uses. raft_actors/network/ray_internals.py explains private APIs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
-from raft_actors.network.ray_internals import Ability
+from raft_actors.network.ray_internals import PrivateAPI
 
 _WORKER: Final = "ray._private.worker:Worker"
 _NODE: Final = "ray._private.node:Node"
@@ -34,7 +34,7 @@ METHOD_OPTIONS: Final = ("num_returns", "max_task_retries", "retry_exceptions", 
 TERMINATE: Final = "__ray_terminate__"
 """The method with which `Queue.shutdown` ends its actor. Under another name, it would be rejected."""
 
-SIMULATED_CALLS: Final = Ability(
+SIMULATED_CALLS: Final = PrivateAPI(
     _WORKER,
     *_ENTRANCES,
     *(f"ray/_private/worker.py:{name}" for name in sorted(CONNECTIONS)),

@@ -179,8 +179,8 @@ class LedgerModel:
 
     def _check_operation(self, operation: Occurrence) -> None:
         error = operation.error
-        is_excused = isinstance(error, RaftActorsError) and not self._is_calm
-        assert error is None or is_excused, f"{operation.kind} has raised {error!r}"
+        is_exempt = isinstance(error, RaftActorsError) and not self._is_calm
+        assert error is None or is_exempt, f"{operation.kind} has raised {error!r}"
         self._cases[operation.kind] += 1
 
     def _check_call(self, call: Occurrence, errand: Errand) -> None:

@@ -38,7 +38,7 @@ from tests.support.cluster.world import PATIENCE_S, all_running, eventually, shu
 pytestmark = pytest.mark.cluster
 
 STORE = "private-names"
-OPTIONAL = [ability for ability in internals.ABILITIES if not ability.is_essential]
+OPTIONAL = [api for api in internals.PRIVATE_APIS if not api.is_essential]
 
 
 class Without:
@@ -101,7 +101,7 @@ def call_ray_in_a_task() -> None:
         sim.gather(sim.task(ray.put, 1))
 
 
-USES: dict[internals.Ability, Callable[[], object]] = {
+USES: dict[internals.PrivateAPI, Callable[[], object]] = {
     internals.DRAINS: nodes.live_nodes,
     internals.LOG_FILES: internals.stderr_path,
     internals.HEAD_NODE: nodes.live_nodes,
@@ -146,7 +146,7 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     local_ray_internals.REPORT_FILTER: lambda: enter(demo_kills.own_kills_unreported()),
     simulation_internals.SIMULATED_CALLS: call_ray_in_a_task,
 }
-"""For each ability, a call that needs the ability."""
+"""For each private API, a call that needs it."""
 RAISING = (
     simulation_internals.SIMULATED_CALLS,
     actor_internals.CRASH_TESTS,
@@ -156,25 +156,25 @@ RAISING = (
     internals.METHOD_OPTIONS,
     actor_internals.ACTOR_CLASSES,
 )
-"""The abilities without which that call must fail."""
+"""The private APIs without which that call must fail."""
 
 
 @pytest.fixture(scope="module")
 def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
-    """A store that was started without any of the optional abilities."""
+    """A store that was started without any of the optional private APIs."""
     with shutting_down(STORE):
-        with removed(*(ability.names[0] for ability in OPTIONAL)):
+        with removed(*(api.names[0] for api in OPTIONAL)):
             client = kv.start(STORE, members=1, data_dir=module_data_dir)
         with client:
             yield client
 
 
 def test_the_installed_ray_has_every_name() -> None:
-    assert [problem for ability in internals.ABILITIES if (problem := ability.problem())] == []
+    assert [problem for api in internals.PRIVATE_APIS if (problem := api.problem())] == []
 
 
 @pytest.mark.parametrize(
-    ("ability", "function", "variable"),
+    ("api", "function", "variable"),
     [
         (actor_internals.CALL_OPTIONS, ray.actor.ActorMethod._remote, "max_task_retries"),
         (actor_internals.CALL_OPTIONS, ray.actor.ActorMethod._remote, "retry_exceptions"),
@@ -182,18 +182,18 @@ def test_the_installed_ray_has_every_name() -> None:
     ],
 )
 def test_a_hook_that_stops_working_is_reported_although_ray_has_every_name(
-    ability: internals.Ability, function: Any, variable: str, monkeypatch: pytest.MonkeyPatch
+    api: internals.PrivateAPI, function: Any, variable: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def renamed(code: CodeType) -> CodeType:
         fields = ("co_varnames", "co_cellvars", "co_freevars")
         names: Any = {x: tuple("other" if name == variable else name for name in getattr(code, x)) for x in fields}
         return code.replace(co_consts=tuple(renamed(x) if type(x) is CodeType else x for x in code.co_consts), **names)
 
-    assert ability.problem() is None
+    assert api.problem() is None
     function = inspect.unwrap(function)
     monkeypatch.setattr(function, "__code__", renamed(function.__code__))
     with removed():
-        assert f"works differently inside, so {ability.loss}" in str(ability.problem())
+        assert f"works differently inside, so {api.loss}" in str(api.problem())
 
 
 def test_a_local_rays_node_knows_all_ports_of_its_agents_before_they_start(tmp_path: Path) -> None:
@@ -233,28 +233,28 @@ def test_a_name_in_a_removed_module_is_missing(place: str) -> None:
     assert internals._look_up(f"{place}:name") is internals.MISSING
 
 
-def test_the_slow_test_below_has_a_use_of_every_ability() -> None:
-    assert [ability.loss for ability in internals.ABILITIES if ability not in USES] == []
+def test_the_slow_test_below_has_a_use_of_every_api() -> None:
+    assert [api.loss for api in internals.PRIVATE_APIS if api not in USES] == []
 
 
 @pytest.mark.slow_cluster
 @pytest.mark.parametrize(
-    ("ability", "name"), [pytest.param(each, name, id=name) for each in internals.ABILITIES for name in each.names]
+    ("api", "name"), [pytest.param(each, name, id=name) for each in internals.PRIVATE_APIS for name in each.names]
 )
 def test_a_removed_name_is_reported_and_the_store_still_serves(
-    store: kv.Client, ability: internals.Ability, name: str, caplog: pytest.LogCaptureFixture
+    store: kv.Client, api: internals.PrivateAPI, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    sentence = f"lacks the private name {name}, so {ability.loss}"
+    sentence = f"lacks the private name {name}, so {api.loss}"
     with removed(name):
-        if ability in RAISING:
+        if api in RAISING:
             with pytest.raises((UnsupportedEnvironment, StartFailed)) as raised:
-                USES[ability]()
+                USES[api]()
             assert sentence in str(raised.value)
         else:
-            USES[ability]()
+            USES[api]()
             assert sentence in caplog.text
             caplog.clear()
-            USES[ability]()
+            USES[api]()
             assert sentence not in caplog.text, "the warning is repeated"
 
         store.put("removed", name)
@@ -262,15 +262,15 @@ def test_a_removed_name_is_reported_and_the_store_still_serves(
 
         findings = doctor.Findings(group=STORE)
         doctor._examine_ray(findings)
-        assert sentence in " ".join(findings.problems if ability.is_essential else findings.risks)
+        assert sentence in " ".join(findings.problems if api.is_essential else findings.risks)
 
 
 def test_the_doctor_runs_without_any_name_and_lists_every_loss(store: kv.Client) -> None:
-    with removed(*(ability.names[0] for ability in internals.ABILITIES)):
+    with removed(*(api.names[0] for api in internals.PRIVATE_APIS)):
         result = Shell(STORE).run("doctor", "--timeout", str(PATIENCE_S))
     findings = " ".join(line for line in result.stderr.splitlines() if line.startswith(("PROBLEM", "RISK")))
     assert result.exit_code == 1
-    assert [ability.loss for ability in internals.ABILITIES if ability.loss not in findings] == []
+    assert [api.loss for api in internals.PRIVATE_APIS if api.loss not in findings] == []
 
 
 def test_a_keeper_without_the_optional_names_recreates_a_killed_member(store: kv.Client) -> None:
@@ -278,7 +278,7 @@ def test_a_keeper_without_the_optional_names_recreates_a_killed_member(store: kv
         keeper.removal = removed(*names)
         keeper.removal.__enter__()
 
-    names = [ability.names[0] for ability in OPTIONAL]
+    names = [api.names[0] for api in OPTIONAL]
     ray.get(find_actor(keeper_name(STORE)).__ray_call__.remote(remove_names), timeout=PATIENCE_S)
     store.put("kept", 1)
     (before,) = eventually(lambda: all_running(STORE))

@@ -145,8 +145,8 @@ class Checks:
         """A shutdown has marked the orderly end. `loss_count`: as it was when that shutdown began."""
         self.flushed(store, history)
         found = self.survey()
-        is_excused = loss_count != self.loss_count or self.is_deleting or found.generation != self.generation_of(store)
-        require(found.newest or is_excused, "a shutdown leaves a whole archive", f"{found.flaws}")
+        is_exempt = loss_count != self.loss_count or self.is_deleting or found.generation != self.generation_of(store)
+        require(found.newest or is_exempt, "a shutdown leaves a whole archive", f"{found.flaws}")
 
     def serves(self, store: Store) -> None:
         """The first member takes callers, after a start that could use the path."""

@@ -15,7 +15,7 @@ from raft_actors.cluster.keeper import ports as keeper_ports
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.storage.files import Files
-from raft_actors.storage.inspection import Holds, inspect_directory, read_settings
+from raft_actors.storage.inspection import DirectoryContent, inspect_directory, read_settings
 from tests.simulation.archives.members import MemberProcess
 from tests.simulation.archives.restores import ObservedRestorer, probe_bucket
 from tests.simulation.cluster.ports import CALL_S, Observer
@@ -66,7 +66,7 @@ class RealWorkload:
     def probe(self, machine: Machine, node: RayNode) -> NodeReport:
         return replace(nodes._probe._function(node, str(machine.disk), GROUP), ephemeral_scope=None)
 
-    def read(self, machine: Machine, found: FoundDirectory) -> Holds | str:
+    def read(self, machine: Machine, found: FoundDirectory) -> DirectoryContent | str:
         return nodes._read_all(GROUP, [found], inspect_directory)[found.path]
 
     def read_settings(self, machine: Machine, found: FoundDirectory) -> bytes | str | None:

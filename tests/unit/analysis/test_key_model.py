@@ -112,8 +112,8 @@ def judgements_with_open_writes(seed: int) -> Iterator[tuple[str, bool, Judgemen
 
 
 def is_wrong(who: str, is_legal: bool, found: Judgement) -> bool:
-    is_excused = who.startswith("_guess") and found is Judgement.UNKNOWN
-    return not is_excused and found is not (Judgement.OK if is_legal else Judgement.ILLEGAL)
+    is_exempt = who.startswith("_guess") and found is Judgement.UNKNOWN
+    return not is_exempt and found is not (Judgement.OK if is_legal else Judgement.ILLEGAL)
 
 
 PASS_FAULTS: Final[dict[str, tuple[str, Callable[..., object]]]] = {

@@ -28,7 +28,7 @@ from raft_actors.errors import (
 )
 from raft_actors.server.actor import ApplicationActor
 from raft_actors.server.machine import Succession
-from raft_actors.storage.inspection import Holds, inspect_directory, quarantine
+from raft_actors.storage.inspection import DirectoryContent, inspect_directory, quarantine
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id
 from tests.support.archive import rig
@@ -104,7 +104,7 @@ class Site(RestorerPorts):
     def survey(self, nodes: Sequence[RayNode]) -> list[NodeReport]:
         return self.reports()
 
-    def read_contents(self, held: Sequence[Any], timeout_s: float) -> list[Holds]:
+    def read_contents(self, held: Sequence[Any], timeout_s: float) -> list[DirectoryContent]:
         return [inspect_directory(found.path, group="g", member_id=found.member_id) for _, found in held]
 
     def probe(self, probed: Sequence[RayNode]) -> None:
@@ -133,14 +133,14 @@ class Site(RestorerPorts):
         assert first.problem is None
         return [first, *(NodeReport(node=node, found=(), problem=None) for node in self.nodes[1:])]
 
-    def holds(self) -> Holds:
+    def content(self) -> DirectoryContent:
         return inspect_directory(str(self.root / "g" / "0"), group="g", member_id=FIRST)
 
     def aside(self) -> list[Path]:
         return list(self.root.glob("g/0.aside-*"))
 
     def owner_of_the_directory(self) -> int | None:
-        record = self.path.survey().listing.generation_of(bytes.fromhex(self.holds().cluster or ""))
+        record = self.path.survey().listing.generation_of(bytes.fromhex(self.content().cluster or ""))
         return None if record is None else record.generation.number
 
     def another_generation(self) -> rig.Leader:
@@ -200,8 +200,8 @@ class InProcess(ArchiveStart):
             self._restorer._directory._old.close()
         self._restorer = None
 
-    def _wait_for_nodes(self, reports: list[NodeReport], until_s: float, *, is_excused: bool) -> None:
-        self.waits.append(is_excused)
+    def _wait_for_nodes(self, reports: list[NodeReport], until_s: float, *, extends_deadline: bool) -> None:
+        self.waits.append(extends_deadline)
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from raft_actors.cluster.members.placement import Held
 from raft_actors.cluster.nodes import NOT_READ, ActorState, NodeReport, RayNode
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.types import DirectoryId, MemberId
-from raft_actors.storage.inspection import Holds
+from raft_actors.storage.inspection import DirectoryContent
 
 
 class SteppedKeeper(Supervisor):
@@ -130,7 +130,7 @@ class FakeNodes:
         self._clock = clock
         self.reports: Sequence[NodeReport] = ()
         """What a probe finds on each live node."""
-        self.holds: Holds | str = NOT_READ
+        self.content: DirectoryContent | str = NOT_READ
         """The content of every directory."""
         self.probes_s: dict[str, list[float]] = defaultdict(list)
         """By node id: when the node was probed."""
@@ -152,8 +152,8 @@ class FakeNodes:
     def read_settings(self, held: Sequence[Held]) -> list[bytes]:
         return []
 
-    def read_contents(self, held: Sequence[Held]) -> list[Holds | str]:
-        return [self.holds] * len(held)
+    def read_contents(self, held: Sequence[Held]) -> list[DirectoryContent | str]:
+        return [self.content] * len(held)
 
 
 class ManualClock:

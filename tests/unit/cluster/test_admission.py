@@ -12,17 +12,17 @@ from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import ConfigError
-from raft_actors.storage.inspection import Holds
+from raft_actors.storage.inspection import DirectoryContent
 from tests.simulation.rig.disks import directory_id
 from tests.support import error_cases
 from tests.unit.cluster.options import options_of
 
 
-def holds(members: int, index: int = 9, cluster: str = "c") -> Holds:
+def content(members: int, index: int = 9, cluster: str = "c") -> DirectoryContent:
     listed_members = (
         Member(member_id=MemberId(each), directory_id=directory_id(each), voter=True) for each in range(members)
     )
-    return Holds(
+    return DirectoryContent(
         cluster=cluster,
         last=EntryId(Term(1), LogIndex(index)),
         snapshot_index=LogIndex(0),
@@ -36,7 +36,7 @@ def node(address: str, **labels: str) -> NodeReport:
     return NodeReport(node=RayNode(node_id=address, address=address, labels=labels), found=(), problem=None)
 
 
-def judged(expected: dict[str, Any], contents: list[Holds | str], *members: int) -> object:
+def judged(expected: dict[str, Any], contents: list[DirectoryContent | str], *members: int) -> object:
     """Returns the rejection, the reason to wait, or None."""
     found = dict(zip(map(directory_id, members), contents, strict=True))
     try:
@@ -47,10 +47,10 @@ def judged(expected: dict[str, Any], contents: list[Holds | str], *members: int)
 
 class TestStoppedData:
     def test_with_the_named_options_is_resumed(self) -> None:
-        assert judged({"members": 3, "settings": "01"}, [holds(3)] * 3, 0, 1, 2) is None
+        assert judged({"members": 3, "settings": "01"}, [content(3)] * 3, 0, 1, 2) is None
 
     def test_with_others_is_rejected_without_a_word_of_running(self) -> None:
-        rejection = judged({"members": 1, "settings": "02"}, [holds(3)] * 2, 0, 1)
+        rejection = judged({"members": 1, "settings": "02"}, [content(3)] * 2, 0, 1)
         assert error_cases.OPTIONS_DIFFER.matches(rejection)
         assert rejection.differences[0] == "members: given 1, stored 3"
         assert rejection.differences[1].startswith("settings:")
@@ -58,18 +58,18 @@ class TestStoppedData:
 
     def test_the_newest_log_decides_the_stored_options(self) -> None:
         """Member 2 was removed, and its directory still counts three."""
-        contents: list[Holds | str] = [holds(2), holds(2), holds(3, index=8)]
+        contents: list[DirectoryContent | str] = [content(2), content(2), content(3, index=8)]
         assert judged({"members": 2}, contents, 0, 1, 2) is None
         assert error_cases.OPTIONS_DIFFER.matches(judged({"members": 3}, contents, 0, 1, 2))
 
     def test_a_minority_of_the_directories_makes_the_start_wait(self) -> None:
-        assert "most of it is on no live node" in str(wait := judged({"members": 2}, [holds(3)], 2))
+        assert "most of it is on no live node" in str(wait := judged({"members": 2}, [content(3)], 2))
         assert isinstance(wait, str)
 
     def test_unreadable_or_mixed_data_is_left_to_the_members(self) -> None:
         assert judged({"members": 1}, ["it is damaged"] * 3, 0, 1, 2) is None
-        assert judged({"members": 4}, ["it is in use", "it is in use", holds(3)], 0, 1, 2) is None
-        assert judged({"members": 1}, [holds(3), holds(3), holds(3, cluster="d")], 0, 1, 2) is None
+        assert judged({"members": 4}, ["it is in use", "it is in use", content(3)], 0, 1, 2) is None
+        assert judged({"members": 1}, [content(3), content(3), content(3, cluster="d")], 0, 1, 2) is None
 
 
 class TestANewGroup:
@@ -103,7 +103,7 @@ def test_outdated_copies_reject_a_start_unless_they_leave_a_majority(
         )
         for each in directories.split()
     ]
-    contents = [each.outdated or holds(voters) for each in found]
+    contents = [each.outdated or content(voters) for each in found]
     rejection = admission.outdated_copies("g", [(node("a").node, each) for each in found], contents)
     assert (rejection and str(rejection)) == (
         "store 'g' was not started: on a, 0x is outdated" if is_rejected else None

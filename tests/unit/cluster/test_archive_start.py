@@ -36,7 +36,7 @@ from raft_actors.errors import (
     NotFound,
     RecoveryRejected,
 )
-from raft_actors.storage.inspection import Holds, inspect_directory
+from raft_actors.storage.inspection import DirectoryContent, inspect_directory
 from raft_actors.storage.restoring import RestoreSource
 from tests.simulation.rig.disks import directory_id
 from tests.support import error_cases
@@ -51,12 +51,12 @@ class TestARestore:
     def test_seeds_the_whole_archive_under_a_new_owner_and_is_resumed_next_time(self, site: Site) -> None:
         start = site.start()
         assert (bool(start.restored), start.is_pending, site.owner_of_the_directory()) == (True, True, 2)
-        assert site.holds().last.index == len(site.old.history.entries) + 1
+        assert site.content().last.index == len(site.old.history.entries) + 1
         assert "restoring from memory://archive: the point 1-7-" in start.warnings[0]
-        before = site.holds()
+        before = site.content()
         site.path.now_s += DEAD_S
         assert not site.start("another keeper").restored
-        assert (site.holds(), site.owner_of_the_directory()) == (before, 3)
+        assert (site.content(), site.owner_of_the_directory()) == (before, 3)
 
     @pytest.mark.parametrize("same_keeper", [True, False])
     @pytest.mark.parametrize("steps", range(7))
@@ -65,7 +65,7 @@ class TestARestore:
     ) -> None:
         site.start("first")
         (site.root / "g" / "0.aside").mkdir()  # of a member that was once replaced
-        outdated, newest = site.holds(), site.another_generation()
+        outdated, newest = site.content(), site.another_generation()
         site.steps_left = steps
         with pytest.raises(Died):
             site.start()
@@ -73,7 +73,7 @@ class TestARestore:
         site.path.now_s += 0 if same_keeper else DEAD_S
         site.start("keeper" if same_keeper else "next")
         assert site.owner_of_the_directory() == site.path.survey().listing.highest_owner
-        assert site.holds().last.index == len(newest.history.entries) + 1
+        assert site.content().last.index == len(newest.history.entries) + 1
         assert [inspect_directory(str(each), group="g", member_id=FIRST) for each in site.aside()] == [outdated]
 
     def test_names_its_generation_before_its_directory(self, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,13 +94,13 @@ class TestARestore:
 
     def test_a_damaged_archive_keeps_the_local_data_and_releases_ownership(self, site: Site) -> None:
         site.start()
-        before = site.holds()
+        before = site.content()
         site.another_generation()
         name = site.path.names("log-")[-1]
         site.path.bucket.objects[name] += b"damage"
         with pytest.raises(ArchiveDamaged, match=name):
             site.start()
-        assert (site.holds(), [each.name for each in (site.root / "g").iterdir()]) == (before, ["0"])
+        assert (site.content(), [each.name for each in (site.root / "g").iterdir()]) == (before, ["0"])
         began_s = site.path.now_s
         site.path.plan(replaces=Origin(site.old.cluster_id))
         assert site.path.now_s == began_s
@@ -109,18 +109,18 @@ class TestARestore:
         point = site.path.survey().points[-1]
         start = site.start(restore_point=point.name)
         assert start.decision is not None
-        assert (start.decision.needs_flush, site.holds().last.index) == (True, point.last.index + 1)
+        assert (start.decision.needs_flush, site.content().last.index) == (True, point.last.index + 1)
         assert not site.start(restore_point=point.name).restored
         site.path.now_s += DEAD_S
         assert site.start("another keeper", restore_point=NEWEST).restored
-        assert site.holds().last.index == len(site.old.history.entries) + 1
+        assert site.content().last.index == len(site.old.history.entries) + 1
 
     @pytest.mark.parametrize(
         ("options", "count"), [({}, 1), ({"expected": {"members": 3}}, 3), ({"placement": ({},) * 3}, 3)]
     )
     def test_has_as_many_members_as_before_unless_they_are_named(self, site: Site, options: Any, count: int) -> None:
         site.start(**options)
-        configuration = site.holds().configuration
+        configuration = site.content().configuration
         assert configuration is not None
         assert (len(configuration.members), site.probed[-1]) == (count, NODES[:count])
 
@@ -153,7 +153,7 @@ class TestARestore:
     ) -> None:
         site.start("first")
         site.path.now_s += DEAD_S
-        before, place, away = site.holds(), site.root / "g" / "0", site.root / "away"
+        before, place, away = site.content(), site.root / "g" / "0", site.root / "away"
         place.rename(away)
         absent, real = site.nodes.pop(), getattr(Restorer, step)
 
@@ -166,7 +166,7 @@ class TestARestore:
             patch.setattr(Restorer, step, joins)
             with pytest.raises(Undecided, match="meanwhile"):
                 site.start()
-        assert (site.start().restored, site.holds(), site.owner_of_the_directory()) == (None, before, 4)
+        assert (site.start().restored, site.content(), site.owner_of_the_directory()) == (None, before, 4)
 
     def test_slow_directories_cause_no_restore(self, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
         site.start()
@@ -204,7 +204,7 @@ class TestARestore:
         site.path.bucket.before = once
         options = site.start().for_peers()
         assert (site.owner_of_the_directory(), options.generation is None) == (owner, owner == 2)
-        assert options.earlier_starts == {UNNAMED_STARTS: site.holds().last}
+        assert options.earlier_starts == {UNNAMED_STARTS: site.content().last}
 
     def test_begins_again_only_if_its_only_voter_is_lost_before_it_has_started(self, site: Site) -> None:
         start = site.start()
@@ -216,7 +216,7 @@ class TestARestore:
 
     def test_over_a_minority_first_waits_for_the_other_nodes(self, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
         site.start()
-        minority = replace(site.holds(), configuration=voters(3))
+        minority = replace(site.content(), configuration=voters(3))
         monkeypatch.setattr(site, "read_contents", lambda *_: [minority])
         start = InProcess(site, site.options(), "keeper")
         with pytest.raises(Undecided, match="minority"):
@@ -259,10 +259,10 @@ class TestRestoreFrom:
         self, site: Site, production: rig.Leader, archive: Any
     ) -> None:
         start = self.start(site, **archive)
-        assert (bool(start.restored), site.holds().last.index) == (True, len(production.history.entries) + 1)
+        assert (bool(start.restored), site.content().last.index) == (True, len(production.history.entries) + 1)
         assert (start.for_peers() is None) == bool(archive)
         assert [each and each.has_survivors for each in site.successions] == [False]
-        before = site.holds()
+        before = site.content()
         assert production.flush(1)
         site.path.now_s += DEAD_S
         objects = dict(site.path.bucket.objects)
@@ -271,20 +271,20 @@ class TestRestoreFrom:
                 site.start("other", restore_from=ArchiveOptions(storage_path=path), restore_point=point, **archive)
         assert site.path.bucket.objects == objects
         retry = self.start(site, "retry", **archive)
-        assert (retry.restored, site.holds()) == (None, before)
+        assert (retry.restored, site.content()) == (None, before)
         assert ["was not read" in str(each.warnings) for each in (start, retry)] == [False, True]
 
     def test_gives_way_to_the_stores_own_copy(self, site: Site) -> None:
         site.source.running(5)
         self.start(site, restore_point="2000-01-01T00:00:00+00:00")
-        assert site.holds().last.index == len(site.old.history.entries) + 1
+        assert site.content().last.index == len(site.old.history.entries) + 1
 
     def test_takes_a_time(self, site: Site, production: rig.Leader) -> None:
         time, length = format_time(site.source.now_us()), len(production.history.entries)
         production.run(1)
         assert production.flush(3)
         self.start(site, restore_point=time)
-        assert site.holds().last.index == length + 1
+        assert site.content().last.index == length + 1
 
     def test_never_begins_empty(self, site: Site) -> None:
         site.path = rig.Path()
@@ -455,8 +455,10 @@ def test_directories_that_cannot_be_read_may_be_the_majority(
         (NODES[at], FoundDirectory(member_id=MemberId(at), directory_id=directory_id(at), empty=False, path="/data"))
         for at in range(len(clusters))
     ]
-    holds = Holds(cluster=None, last=GENESIS_ID, snapshot_index=LogIndex(0), configuration=voters(3), stopped=None)
-    contents = ["locked" if each == "?" else replace(holds, cluster=each.encode().hex()) for each in clusters]
+    content = DirectoryContent(
+        cluster=None, last=GENESIS_ID, snapshot_index=LogIndex(0), configuration=voters(3), stopped=None
+    )
+    contents = ["locked" if each == "?" else replace(content, cluster=each.encode().hex()) for each in clusters]
     local = local_state(held, contents, 3)
     assert {each.cluster_id.decode() for each in local.clusters if each.has_majority} == majorities
     assert local.is_opaque == is_opaque
@@ -470,7 +472,7 @@ def test_a_readable_majority_says_where_the_log_and_each_start_ended() -> None:
     ]
     ends = [EntryId(Term(1), LogIndex(index)) for index in (5, 7, 9)]
     logs = [
-        Holds(
+        DirectoryContent(
             cluster="aa", last=end, snapshot_index=LogIndex(0), configuration=voters(3), stopped=None, starts={"s": end}
         )
         for end in ends
@@ -547,7 +549,7 @@ def test_members_are_pending_unless_their_start_knows_better(site: Site, monkeyp
     assert site.start().for_peers().pending_id is None, "local data resumes"
 
 
-def test_only_a_step_that_advances_is_excused() -> None:
+def test_only_a_step_that_advances_extends_the_deadline() -> None:
     now_s = 0.0
     extension = DeadlineExtension(lambda: now_s)
     for state in ("a", "b", "a", "b", "a"):
@@ -556,9 +558,9 @@ def test_only_a_step_that_advances_is_excused() -> None:
     assert extension.total_s == pytest.approx(3 * 0.6 * STALLED_S)
 
 
-def test_a_start_gains_the_time_that_is_excused_while_it_waits() -> None:
+def test_a_start_gains_the_time_that_the_keeper_adds_while_it_waits() -> None:
     deadline = lifecycle.Deadline(60)
     before_s = deadline.at_s
     for total_s in (100, 130, 0, 5):  # the keeper was restarted
-        deadline.excuse(total_s)
+        deadline.extend(total_s)
     assert deadline.at_s == pytest.approx(before_s + 35)

@@ -16,7 +16,7 @@ from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import EntryId, MemberId
 from raft_actors.errors import ConfigError
 from raft_actors.storage import directory
-from raft_actors.storage.inspection import Holds
+from raft_actors.storage.inspection import DirectoryContent
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
@@ -105,7 +105,7 @@ def test_a_directory_that_joins_the_start_late_is_checked_too(knows_configuratio
         keeper.state.configuration = Configuration(members=tuple(members))
     if running_last is not None:
         keeper.actors.rows = {0: {"state": "running", "last_term": running_last.term, "last_index": running_last.index}}
-    keeper.nodes.holds = Mock(spec=Holds, last=late_last, cluster=None)
+    keeper.nodes.content = Mock(spec=DirectoryContent, last=late_last, cluster=None)
     found_on_a_node(keeper, {0: None, 1: A})
     outcome = type(keeper.try_check()), keeper.actors.made, keeper.actors.ended
     expected = {OLD: (ConfigError, [], [0]), NEW: (type(None), [1], []), None: (Undecided, [], [])}

@@ -21,7 +21,7 @@ from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import EMPTY_SLOT, DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import NotFound
 from raft_actors.protocol.entries import cluster_id_of, decode_genesis, encode_genesis, successor_cluster_id
-from raft_actors.storage.inspection import Holds
+from raft_actors.storage.inspection import DirectoryContent
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
@@ -40,13 +40,13 @@ class KeeperWithFakeMembers(KeeperOnFakes):
         self.made, self.ended, self.handed = self.actors.made, self.actors.ended, self.actors.handed
         self.directories_found: dict[MemberId, DirectoryId] = {}
         """Directories on the only live node."""
-        self.holds = True
+        self.content = True
         """Whether they hold anything."""
 
     def run_check(self) -> dict[MemberId, bytes]:
         """Returns the genesis that each member was sent."""
         found_here = tuple(
-            FoundDirectory(member_id=number, directory_id=directory, path="/data", empty=not self.holds)
+            FoundDirectory(member_id=number, directory_id=directory, path="/data", empty=not self.content)
             for number, directory in self.directories_found.items()
         )
         node = RayNode(node_id="n", address="ten", labels={})
@@ -202,7 +202,7 @@ def test_a_removed_member_that_starts_first_does_not_hide_the_members_that_have_
     moved = Configuration(
         members=tuple(Member(member_id=MemberId(n), directory_id=directory_id(n), voter=True) for n in (3, 4, 5))
     )
-    holds = Holds(
+    content = DirectoryContent(
         cluster=decode_genesis(ALL).cluster_id.hex() if is_same_cluster else "00",
         last=EntryId(Term(1), LogIndex(20)),
         snapshot_index=LogIndex(0),
@@ -211,7 +211,7 @@ def test_a_removed_member_that_starts_first_does_not_hide_the_members_that_have_
         stopped=None,
     )
     keeper = KeeperWithFakeMembers({MEMBERS[0]: holding(0, ALL)})
-    keeper.nodes.holds = holds
+    keeper.nodes.content = content
     keeper.directories_found = {member.member_id: member.directory_id for member in moved.members}
     keeper.run_check()
     assert keeper.made == ([3, 4, 5] if is_same_cluster else [])
@@ -284,16 +284,16 @@ class TestMustExist:
         assert keeper.progress()["rejection"][1].searched == ["ten:/d"]
 
     @pytest.mark.parametrize("holds", [True, False])
-    def test_members_are_made_only_where_there_is_data(self, holds: bool) -> None:
+    def test_members_are_made_only_where_there_is_data(self, content: bool) -> None:
         """An empty directory of an earlier start is none."""
         keeper = KeeperWithFakeMembers(dict.fromkeys(MEMBERS), must_exist=True)
         keeper.actors.listed = ActorList()
         keeper.directories_found = {MEMBERS[1]: directory_id(1)}
-        keeper.holds = holds
+        keeper.content = content
         with contextlib.suppress(NotFound):
             keeper.run_check()
-        assert keeper.made == ([MEMBERS[1]] if holds else [])
-        assert (keeper.progress()["rejection"] is None) == holds
+        assert keeper.made == ([MEMBERS[1]] if content else [])
+        assert (keeper.progress()["rejection"] is None) == content
 
 
 def test_a_restarted_keeper_does_not_hold_its_group_to_the_members_of_its_start(

@@ -22,7 +22,7 @@ from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, Ra
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.types import GENESIS_ID, LogIndex, MemberId
 from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ConfigError, NotFound, StartFailed
-from raft_actors.storage.inspection import Holds
+from raft_actors.storage.inspection import DirectoryContent
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
@@ -222,7 +222,7 @@ def test_an_interrupted_restore_opens_no_directory_of_another_cluster(cluster: s
     keeper.ports.records.write_cluster("restored")
     found = FoundDirectory(member_id=FIRST, directory_id=directory_id(0), empty=False, path="/data")
     keeper.nodes.reports = [replace(HEALTHY, found=(found,))]
-    keeper.nodes.holds = Holds(cluster=cluster, last=GENESIS_ID, snapshot_index=LogIndex(0), stopped=None)
+    keeper.nodes.content = DirectoryContent(cluster=cluster, last=GENESIS_ID, snapshot_index=LogIndex(0), stopped=None)
     keeper.check()
     assert keeper.actors.made == ([FIRST] if is_opened else [])
 

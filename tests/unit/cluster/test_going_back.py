@@ -108,7 +108,7 @@ class TestSettings:
 
     def restored(self, site: Site, **given: Any) -> Annotations:
         site.start(**given)
-        return Annotations.decode(site.holds().configuration.annotations)
+        return Annotations.decode(site.content().configuration.annotations)
 
     @pytest.mark.parametrize("goes_back", [False, True])
     def test_the_latest_come_back_whatever_the_point(self, site: Site, goes_back: bool) -> None:

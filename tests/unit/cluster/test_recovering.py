@@ -125,7 +125,7 @@ class TestTheSteps:
 
     @pytest.mark.parametrize("steps", [*range(6), -2])
     def test_keep_the_survivors_log_wherever_the_keeper_dies(self, site: Site, steps: int) -> None:
-        end, before = self.add_survivor(site), site.holds()
+        end, before = self.add_survivor(site), site.content()
         if steps >= 0:
             site.steps_left = steps
             with pytest.raises(Died):
@@ -136,8 +136,8 @@ class TestTheSteps:
         assert f"member 0, which ends at log entry {end} (the archive ends at log entry {end - 2}," in str(
             start.decision.loss
         )
-        assert (site.holds().last.index, start.waits, len(site.aside())) == (end + 1, [], 1)
-        assert site.holds().cluster != before.cluster
+        assert (site.content().last.index, start.waits, len(site.aside())) == (end + 1, [], 1)
+        assert site.content().cluster != before.cluster
         assert site.owner_of_the_directory() == site.path.survey().listing.highest_owner
         assert all(each and each.has_survivors for each in site.successions)
 
@@ -145,7 +145,7 @@ class TestTheSteps:
         end = self.add_survivor(site)
         write_stopped(str(site.root / "g" / "0"), "its state differs")
         self.recover(site)
-        assert site.holds().last.index == end - 1
+        assert site.content().last.index == end - 1
 
     @pytest.mark.parametrize(("session", "error"), [("old", Undecided), ("another", ArchiveInUse)])
     def test_wait_for_lost_members_but_not_for_another_cluster(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raft_actors.core.types import LogIndex, WriteSeq
-from raft_actors.peer.replication.leadership import DISK_SILENT_MS_MAX, EXCUSED_MS_MAX, LeaderHealth
+from raft_actors.peer.replication.leadership import DISK_SILENT_MS_MAX, IGNORED_ABSENCE_MS_MAX, LeaderHealth
 from tests.support.core.builders import leader
 
 ABSENT_MS_MAX = 2_000
@@ -69,9 +69,9 @@ def test_a_new_leader_without_an_application_gets_a_grace_period() -> None:
     )
 
 
-def test_a_snapshot_for_the_archive_excuses_the_application_for_a_limited_time() -> None:
+def test_an_absence_during_a_snapshot_for_the_archive_is_ignored_for_a_limited_time() -> None:
     state, health = leader(log=()).state, LeaderHealth(ABSENT_MS_MAX, 0)
-    for absent_ms in range(0, EXCUSED_MS_MAX + 10_000, 1_000):
-        health.excuse_server(absent_ms, LATE_MS + absent_ms)
+    for absent_ms in range(0, IGNORED_ABSENCE_MS_MAX + 10_000, 1_000):
+        health.ignore_absence(absent_ms, LATE_MS + absent_ms)
         stays = health.why_not(state, absent_ms, LATE_MS + absent_ms) is None
-        assert stays == (absent_ms <= EXCUSED_MS_MAX + ABSENT_MS_MAX)
+        assert stays == (absent_ms <= IGNORED_ABSENCE_MS_MAX + ABSENT_MS_MAX)

@@ -53,7 +53,7 @@ _NO_METHOD: Final = "The deployed class has no such ordinary method: deploy a cl
 def examine(group: str, has_keys: bool, timeout_s: float) -> tuple[list[str], list[str]]:
     """Returns the problems and the risks from both sources. `has_keys`: whether the store's keys can be read."""
     limit, problems, risks = TimeLimit(timeout_s), list[str](), list[str]()
-    with suppress(UnsupportedEnvironment):  # the doctor reports each lost ability itself
+    with suppress(UnsupportedEnvironment):  # the doctor reports each lost private API itself
         problems, risks = start_findings(group, timeout_s)
     if not has_keys:
         return problems, risks

@@ -426,8 +426,8 @@ class Bundles:
         # The paths can grow by more than the pickles, even without bundles: by a diff that removes an item, or by the
         # changes that a start has deferred (live.py). That is no lost compression.
         overhead_bytes = max(0, self._uncompressed_growth_bytes(update.changes) - pickles_growth_bytes)
-        excused_bytes = jitter_bytes + overhead_bytes + update.removals_growth_bytes
-        return max(pickles_growth_bytes, new_bytes - old_bytes - excused_bytes)
+        exempt_bytes = jitter_bytes + overhead_bytes + update.removals_growth_bytes
+        return max(pickles_growth_bytes, new_bytes - old_bytes - exempt_bytes)
 
     def _uncompressed_growth_bytes(self, changes: Changes) -> int:
         old_bytes = sum(self._sizes.get(path, 0) + self._repeated.get(path, 0) for path in changes)

@@ -1,7 +1,7 @@
 """The private names of Ray that only durable actors use, and what is lost when a release of Ray no longer has one.
 
-Each `Ability` lists the names that it needs, and is followed by the functions that use them.
-raft_actors/network/ray_internals.py explains abilities, and has those that the store needs too.
+Each `PrivateAPI` lists the names that it needs, and is followed by the functions that use them.
+raft_actors/network/ray_internals.py explains private APIs, and has those that the store needs too.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import ray
 from raft_actors.common.signatures import signature_of
 from raft_actors.network import ray_internals
 from raft_actors.network.head import ask_head
-from raft_actors.network.ray_internals import Ability, ActorTableRow
+from raft_actors.network.ray_internals import ActorTableRow, PrivateAPI
 
 # -- the table of actors -----------------------------------------------------------------------------------------------
 
@@ -67,7 +67,7 @@ def _sees_new_placement_groups() -> bool:
     return True
 
 
-PLACEMENT_GROUPS: Final = Ability(
+PLACEMENT_GROUPS: Final = PrivateAPI(
     "ray.util.placement_group:PlacementGroup",
     check=_sees_new_placement_groups,
     loss="each restart of a durable actor leaves the placement groups of its __init__ over",
@@ -110,7 +110,7 @@ def placement_group_with(group_id: str) -> Any:
 
 # -- handles -----------------------------------------------------------------------------------------------------------
 
-HANDLES: Final = Ability(
+HANDLES: Final = PrivateAPI(
     "ray.actor:ActorHandle._serialization_helper",
     "ray.actor:ActorHandle._deserialization_helper",
     "ray/actor.py:_ray_original_handle",
@@ -135,7 +135,7 @@ def handle_from_bytes(data: bytes) -> object:
     return deserialize(data, weak_ref=True)
 
 
-STAND_INS: Final = Ability(
+STAND_INS: Final = PrivateAPI(
     "ray/_private/worker.py:_ray_actor_id", loss="ray.kill rejects a durable actor's saved handle of a dead actor"
 )
 
@@ -175,7 +175,7 @@ def added_parameters() -> Sequence[str]:
     return list(signature_of(ray_internals.sample_actor_class().method).parameters)[1:]
 
 
-ACTOR_CLASSES: Final = Ability("@ray.remote:__ray_actor_class__", loss="durable actors cannot be used")
+ACTOR_CLASSES: Final = PrivateAPI("@ray.remote:__ray_actor_class__", loss="durable actors cannot be used")
 
 
 def is_actor_class(cls: type) -> bool:
@@ -190,7 +190,7 @@ def users_class(cls: type) -> type:
     return original
 
 
-FUNCTION_CALLS: Final = Ability(
+FUNCTION_CALLS: Final = PrivateAPI(
     "@ray.remote:__ray_call__",
     loss="a function that is sent to a durable actor may return before its changes are saved",
 )
@@ -204,7 +204,7 @@ def wrap_function_calls(cls: Any, wrap: Callable[[Any], Any]) -> None:
 
 # -- creating and calling a durable actor ------------------------------------------------------------------------------
 
-ACTOR_CREATION: Final = Ability(
+ACTOR_CREATION: Final = PrivateAPI(
     "ray.actor:ActorClass._remote",
     loss="a durable actor needs max_restarts=-1, max_task_retries=-1, small arguments and raft-actors on its node",
 )
@@ -223,7 +223,7 @@ def wrap_creation(factory_class: Any, wrapper: Callable[..., Any]) -> None:
         factory_class._remote = remote
 
 
-CLASS_EXPORT: Final = Ability(
+CLASS_EXPORT: Final = PrivateAPI(
     "ray._private.worker:global_worker",
     "ray._private.worker:global_worker.function_actor_manager.export_actor_class",
     "ray._private.worker:Worker.current_cluster_and_job",
@@ -246,7 +246,7 @@ def export_class(factory: Any, wrap: Callable[[type], object]) -> None:
         meta.last_export_cluster_and_job = worker.current_cluster_and_job
 
 
-OBJECT_SIZES: Final = Ability(
+OBJECT_SIZES: Final = PrivateAPI(
     "ray._private.worker:global_worker.get_serialization_context",
     "ray._raylet:SerializedObject.total_bytes",
     "ray._raylet:SerializedObject.contained_object_refs",
@@ -291,7 +291,7 @@ def _resolves_default_retries() -> bool:
     return retries == [-1, 0, 2]
 
 
-CALL_OPTIONS: Final = Ability(
+CALL_OPTIONS: Final = PrivateAPI(
     "ray.actor:ActorMethod._remote",
     check=_resolves_default_retries,
     loss="a durable actor's call with retry_exceptions is retried without end, unless it sets max_task_retries",
@@ -318,7 +318,7 @@ def resolve_default_retries(method: Callable[..., Any], retries: int, *, may_ret
         vars(function)["__ray_invocation_decorator__"] = drop_default_retries
 
 
-ATTEMPTS: Final = Ability(
+ATTEMPTS: Final = PrivateAPI(
     "ray._private.worker:global_worker",
     "ray._raylet:CoreWorker.get_current_task_attempt_number",
     loss="a call that kills its durable actor is retried without end",
@@ -333,7 +333,7 @@ def attempt_number() -> int:
     return int(attempt_number_of(worker.core_worker))
 
 
-OWN_ACTOR: Final = Ability(
+OWN_ACTOR: Final = PrivateAPI(
     "ray._private.worker:global_worker",
     "ray._private.worker:global_worker.actors",
     loss="a durable actor's class that is created directly inside another actor uses that actor's key",
@@ -349,7 +349,7 @@ def is_own_actor(instance: object) -> bool:
 
 # -- Ray Serve ---------------------------------------------------------------------------------------------------------
 
-DEPLOYMENT_ACTORS: Final = Ability(
+DEPLOYMENT_ACTORS: Final = PrivateAPI(
     "ray/serve/_private/constants.py:SERVE_DEPLOYMENT_ACTOR",
     loss="a durable class may not be rejected as a deployment actor of Ray Serve, where it would lose its state",
 )
@@ -362,7 +362,7 @@ def is_deployment_actor(actor_name: str) -> bool:
 
 # -- crash tests -------------------------------------------------------------------------------------------------------
 
-CRASH_TESTS: Final = Ability(
+CRASH_TESTS: Final = PrivateAPI(
     "ray._private.state:actors",
     "ray/job_config.py:_py_driver_sys_path",
     *(f"ray/actor.py:{word}" for word in ("_default_options", "__ray_metadata__", "modified_class")),

@@ -16,7 +16,7 @@ from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Ter
 from raft_actors.peer.disk_faults import STUCK_S
 from raft_actors.peer.membership import Membership
 from raft_actors.protocol.entries import cluster_id_of, decode_genesis, encode_configuration
-from raft_actors.storage.inspection import Holds
+from raft_actors.storage.inspection import DirectoryContent
 from tests.simulation.cluster.model.archive import Archive, ModelRestorer
 from tests.simulation.cluster.model.group import COMMIT_INDEX, Directory, Group
 from tests.simulation.cluster.ray import Actor, Machine, SimulatedRay
@@ -199,11 +199,11 @@ class Model:
         scope = None if machine.is_persistent else "container"
         return NodeReport(node=node, found=found, problem=None, group_path="/data/g", ephemeral_scope=scope)
 
-    def read(self, machine: Machine, found: FoundDirectory) -> Holds | str:
+    def read(self, machine: Machine, found: FoundDirectory) -> DirectoryContent | str:
         directory = machine.disk.get(found.member_id)
         if directory is None or (log := directory.log) is None:
             return "the directory is empty or gone"
-        return Holds(
+        return DirectoryContent(
             cluster=directory.group.cluster_id.hex(),
             last=EntryId(Term(log.term), LogIndex(COMMIT_INDEX + log.at + directory.entries + directory.extra_entries)),
             snapshot_index=LogIndex(0),
