@@ -283,7 +283,7 @@ class TestMustExist:
         assert (keeper.handed, keeper.ended) == ({}, [*MEMBERS])
         assert keeper.progress()["rejection"][1].searched == ["ten:/d"]
 
-    @pytest.mark.parametrize("holds", [True, False])
+    @pytest.mark.parametrize("content", [True, False])
     def test_members_are_made_only_where_there_is_data(self, content: bool) -> None:
         """An empty directory of an earlier start is none."""
         keeper = KeeperWithFakeMembers(dict.fromkeys(MEMBERS), must_exist=True)
