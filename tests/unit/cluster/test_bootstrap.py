@@ -40,13 +40,13 @@ class KeeperWithFakeMembers(KeeperOnFakes):
         self.made, self.ended, self.handed = self.actors.made, self.actors.ended, self.actors.handed
         self.directories_found: dict[MemberId, DirectoryId] = {}
         """Directories on the only live node."""
-        self.content = True
+        self.has_data = True
         """Whether they hold anything."""
 
     def run_check(self) -> dict[MemberId, bytes]:
         """Returns the genesis that each member was sent."""
         found_here = tuple(
-            FoundDirectory(member_id=number, directory_id=directory, path="/data", empty=not self.content)
+            FoundDirectory(member_id=number, directory_id=directory, path="/data", empty=not self.has_data)
             for number, directory in self.directories_found.items()
         )
         node = RayNode(node_id="n", address="ten", labels={})
@@ -283,17 +283,17 @@ class TestMustExist:
         assert (keeper.handed, keeper.ended) == ({}, [*MEMBERS])
         assert keeper.progress()["rejection"][1].searched == ["ten:/d"]
 
-    @pytest.mark.parametrize("content", [True, False])
-    def test_members_are_made_only_where_there_is_data(self, content: bool) -> None:
+    @pytest.mark.parametrize("has_data", [True, False])
+    def test_members_are_made_only_where_there_is_data(self, has_data: bool) -> None:
         """An empty directory of an earlier start is none."""
         keeper = KeeperWithFakeMembers(dict.fromkeys(MEMBERS), must_exist=True)
         keeper.actors.listed = ActorList()
         keeper.directories_found = {MEMBERS[1]: directory_id(1)}
-        keeper.content = content
+        keeper.has_data = has_data
         with contextlib.suppress(NotFound):
             keeper.run_check()
-        assert keeper.made == ([MEMBERS[1]] if content else [])
-        assert (keeper.progress()["rejection"] is None) == content
+        assert keeper.made == ([MEMBERS[1]] if has_data else [])
+        assert (keeper.progress()["rejection"] is None) == has_data
 
 
 def test_a_restarted_keeper_does_not_hold_its_group_to_the_members_of_its_start(
