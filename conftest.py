@@ -40,7 +40,6 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # pyproject.toml turns the loading of installed plugins off.
 pytest_plugins = [
     "raft_actors.kv.pytest_plugin",
-    "tests.support.built_on_store",
     "tests.support.leaks",
     "tests.support.reporting",
     "tests.support.tiers",

@@ -1,4 +1,4 @@
-"""The command line of the benchmarks: `python -m tests.benchmarks rivals|against|failover|...`.
+"""The command line of the benchmarks: `python -m benchmarks rivals|against|failover|...`.
 
 Each benchmark starts its own Ray and store, and removes them afterwards. Results go to stdout, and progress to stderr.
 A missed target is only printed. The exit code is 1 if a write was lost, and 2 if the measurement failed.
@@ -20,31 +20,11 @@ import click
 import ray
 from ray.exceptions import RayError
 
-from raft_actors import kv
-from raft_actors.analysis.exit_codes import Question, Questions
-from raft_actors.errors import RaftActorsError
-from raft_actors.kv.cli.demo_setup import fresh_directory, ray_running
-from raft_actors.kv.cli.render import rows_text
-from tests.benchmarks import bad_networks, crowds, features
-from tests.benchmarks import simulation as simulated
-from tests.benchmarks.against import (
-    BASE,
-    commit_of,
-    compared_trees,
-    cpu_rows,
-    gain_rows,
-    reached,
-    run_against,
-    running_sides,
-)
-from tests.benchmarks.archiving import local_s3, run_archive, run_day
-from tests.benchmarks.bad_networks import TRIALS
-from tests.benchmarks.busy import run_busy
-from tests.benchmarks.capacity import tables as capacity_tables
-from tests.benchmarks.capacity.comparison import run_capacity
-from tests.benchmarks.causes import run_explain_cost, run_on_ray, run_simulated
-from tests.benchmarks.coordination import run_coordination
-from tests.benchmarks.durable.comparison import (
+from benchmarks import bad_networks, crowds, features
+from benchmarks import simulation as simulated
+from benchmarks.addons.capacity import tables as capacity_tables
+from benchmarks.addons.capacity.comparison import run_capacity
+from benchmarks.addons.durable.comparison import (
     GOALS,
     base_rows,
     byte_rows,
@@ -53,21 +33,26 @@ from tests.benchmarks.durable.comparison import (
     goal_rows,
     measure_durable,
 )
-from tests.benchmarks.durable.rivals.comparison import COUNTER_SHAPES, counter_rows, run_counters
-from tests.benchmarks.entities.comparison import (
+from benchmarks.addons.durable.rivals.comparison import COUNTER_SHAPES, counter_rows, run_counters
+from benchmarks.addons.entities.comparison import (
     PARTS,
     entity_figures,
     factor_rows,
     result_rows,
     run_entities,
 )
-from tests.benchmarks.exploring import CRASHES, EXAMPLES, run_explore
-from tests.benchmarks.failover import run_failover
-from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, busy_cores, machine, markdown_row, table
-from tests.benchmarks.idle import run_idle
-from tests.benchmarks.installs import INSTALLS, install_and_restart
-from tests.benchmarks.intervals import run_intervals
-from tests.benchmarks.large_runs import (
+from benchmarks.against import cpu_rows, gain_rows, reached, run_against, running_sides
+from benchmarks.archiving import local_s3, run_archive, run_day
+from benchmarks.bad_networks import TRIALS
+from benchmarks.busy import run_busy
+from benchmarks.causes import run_explain_cost, run_on_ray, run_simulated
+from benchmarks.coordination import run_coordination
+from benchmarks.exploring import CRASHES, EXAMPLES, run_explore
+from benchmarks.failover import run_failover
+from benchmarks.idle import run_idle
+from benchmarks.installs import INSTALLS, install_and_restart
+from benchmarks.intervals import run_intervals
+from benchmarks.large_runs import (
     OPERATIONS,
     TEN_MILLION,
     run_analysis,
@@ -77,17 +62,24 @@ from tests.benchmarks.large_runs import (
     run_scans,
     target_rows,
 )
-from tests.benchmarks.lone_round import run_lone_round
-from tests.benchmarks.micro import run_micro, run_values
-from tests.benchmarks.publish import PUBLISHABLE, in_table_order
-from tests.benchmarks.recording_cost import run_observed_store, run_recording_cost
-from tests.benchmarks.rivals.comparison import COMPARED, ONLY_OURS, own_rows, rival_rows, run_rivals
-from tests.benchmarks.searches import BUGS
-from tests.benchmarks.shapes.table import SHAPES
-from tests.benchmarks.shapes.turns import REPOSITORY, Run, Size, conditions, until_a_failure
-from tests.benchmarks.stores import fresh_store
-from tests.benchmarks.timed_out_writes import run_timeouts
-from tests.campaigns.results import RESULTS, publishing_hint
+from benchmarks.lone_round import run_lone_round
+from benchmarks.micro import run_micro, run_values
+from benchmarks.publish import PUBLISHABLE, in_table_order
+from benchmarks.recording_cost import run_observed_store, run_recording_cost
+from benchmarks.rivals.comparison import COMPARED, ONLY_OURS, own_rows, rival_rows, run_rivals
+from benchmarks.searches import BUGS
+from benchmarks.shapes.table import SHAPES
+from benchmarks.shapes.turns import REPOSITORY, Run, Size, conditions, until_a_failure
+from benchmarks.timed_out_writes import run_timeouts
+from raft_actors import kv
+from raft_actors.analysis.exit_codes import Question, Questions
+from raft_actors.errors import RaftActorsError
+from raft_actors.kv.cli.demo_setup import fresh_directory, ray_running
+from raft_actors.kv.cli.render import rows_text
+from tests.support.campaigns.results import RESULTS, publishing_hint
+from tests.support.checkouts import BASE, commit_of, compared_trees
+from tests.support.measuring.figures import MARKDOWN_HEAD, Figure, busy_cores, machine, markdown_row, table
+from tests.support.measuring.stores import fresh_store
 
 SIZE: Final = Size()
 EXTENT: Final = simulated.Extent()
@@ -388,7 +380,7 @@ def capacity(base: str | None, sessions: Path | None, shapes: Sequence[str], tur
 @click.option("--count", default=1_000_000, show_default=True, type=click.IntRange(1000), help="Sessions to store.")
 def large_restart(sessions: Path | None, count: int) -> None:
     """One member stores a million sessions with their timers, and restarts."""
-    from tests.benchmarks.capacity.large import run_restart  # needs pydantic-ai
+    from benchmarks.addons.capacity.large import run_restart  # needs pydantic-ai
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the data is removed
     _report_steps("large-restart", run_restart(count, sessions, _say))
@@ -399,7 +391,7 @@ def large_restart(sessions: Path | None, count: int) -> None:
 @click.option("--gib", default=2.0, show_default=True, type=click.FloatRange(0.01), help="GiB of sessions to store.")
 def large_replace(sessions: Path | None, gib: float) -> None:
     """Three members store 2 GiB of sessions, and one of them is replaced under load."""
-    from tests.benchmarks.capacity.large import run_replacement  # needs pydantic-ai
+    from benchmarks.addons.capacity.large import run_replacement  # needs pydantic-ai
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the data is removed
     _report_steps("large-replace", run_replacement(gib, sessions, _say))
@@ -496,7 +488,7 @@ def simulation(shapes: Sequence[str], **extent: Any) -> None:
 @click.option("--count", default=500, show_default=True, type=click.IntRange(1), help="Tasks of one turn and shape.")
 def serve(turns: int, count: int) -> None:
     """Serve's task consumers on the store, beside Ray's Celery adapter on redis, in turns; about 4 minutes."""
-    from tests.benchmarks.serve_tasks import run_serve  # needs Serve and Celery
+    from benchmarks.addons.serve_tasks import run_serve  # needs Serve and Celery
 
     run_serve(turns, count)
 
@@ -583,4 +575,4 @@ def _say(sentence: str) -> None:
 
 
 if __name__ == "__main__":
-    main(prog_name="python -m tests.benchmarks")
+    main(prog_name="python -m benchmarks")

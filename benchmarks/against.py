@@ -5,7 +5,6 @@ A plain Ray actor is measured on both sides as a control. Its ratio shows the no
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import sys
 import time
@@ -15,14 +14,9 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-import click
-
-from raft_actors.kv.cli.demo_setup import fresh_directory
-from tests.benchmarks.figures import short
-from tests.benchmarks.shapes.side import KINDS, PLAIN, STORE, Turn
-from tests.benchmarks.shapes.table import SHAPES, Load, gain
-from tests.benchmarks.shapes.turns import (
-    REPOSITORY,
+from benchmarks.shapes.side import KINDS, PLAIN, STORE, Turn
+from benchmarks.shapes.table import SHAPES, Load, gain
+from benchmarks.shapes.turns import (
     SIDE,
     Contender,
     Results,
@@ -35,9 +29,9 @@ from tests.benchmarks.shapes.turns import (
     running_side,
     until_a_failure,
 )
+from tests.support.checkouts import BASE, HERE, commit_of, compared_trees
+from tests.support.measuring.figures import short
 
-HERE: Final = "here"
-BASE: Final = "base"
 CONTROL_SHARE: Final = 0.3
 HELP: Final = "help"
 """The shape that needs no Ray, and so no sides."""
@@ -137,41 +131,3 @@ def running_sides(base: str | None, cpus: int, command: Sequence[str] = SIDE) ->
             label: stack.enter_context(running_side(commit_of(tree) if label == BASE else label, tree, cpus, command))
             for label, tree in trees.items()
         }
-
-
-@contextmanager
-def compared_trees(base: str | None) -> Iterator[dict[str, Path]]:
-    """The checkout of `base`, if there is a base, as `BASE`, and the working tree as `HERE`."""
-    if base is None:
-        yield {HERE: REPOSITORY}
-        return
-    with checkout(REPOSITORY, base) as tree:
-        yield {BASE: tree, HERE: REPOSITORY}
-
-
-@contextmanager
-def checkout(repository: Path, commit: str) -> Iterator[Path]:
-    """Checks the commit out into a temporary folder. A folder with a checkout may stand in for the commit."""
-    if Path(commit, "raft_actors").is_dir():
-        yield Path(commit)
-        return
-    folder = fresh_directory("base")
-    tree = folder / "tree"
-    try:
-        _git(repository, "worktree", "add", "--detach", str(tree), commit)
-        yield tree
-    finally:
-        shutil.rmtree(folder)
-        _git(repository, "worktree", "prune")
-
-
-def commit_of(tree: Path) -> str:
-    """Eight digits of the hash of the commit that is checked out in `tree`; without Git's files, the folder's name."""
-    return _git(tree, "rev-parse", "HEAD")[:8] if (tree / ".git").exists() else tree.resolve().name
-
-
-def _git(repository: Path, *words: str) -> str:
-    done = subprocess.run(["git", "-C", str(repository), *words], capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        raise click.ClickException(f"git {words[0]} {words[1]}: {done.stderr.strip().splitlines()[-1]}")
-    return done.stdout

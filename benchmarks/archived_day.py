@@ -19,6 +19,9 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from benchmarks.distant_bucket import distant_bucket
+from benchmarks.moved import product_module
+from benchmarks.shapes.side import main, wait_until_calm
 from raft_actors import kv
 from raft_actors.archive.bucket import Listed, complete
 from raft_actors.archive.uploader import Uploader
@@ -34,9 +37,6 @@ from raft_actors.kv.testing.group import MemoryGroup
 from raft_actors.protocol.application_messages import Provenance
 from raft_actors.protocol.batches import Batch, ClientId, encode_batch, join_batches
 from raft_actors.protocol.entries import cluster_id_of
-from raft_actors.server.settings import ApplicationSettings, SessionLimits, encode_settings
-from tests.benchmarks.distant_bucket import distant_bucket
-from tests.benchmarks.shapes.side import main, wait_until_calm
 from tests.support.archive import rig
 from tests.support.archive.memory_bucket import MemoryBucket
 from tests.support.bucket_servers import BUCKET
@@ -72,9 +72,10 @@ class _SimulatedMember(rig.History):
     def __init__(self) -> None:
         super().__init__()
         self._limits = config.Limits()
-        self._group = MemoryGroup([KVMachine(self._limits)], SessionLimits())
+        server = product_module("server", "settings")
+        self._group = MemoryGroup([KVMachine(self._limits)], server.SessionLimits())
         machine = config.encode_settings(self._limits)
-        settings = encode_settings(ApplicationSettings(sessions=SessionLimits(), machine=machine))
+        settings = server.encode_settings(server.ApplicationSettings(sessions=server.SessionLimits(), machine=machine))
         cluster_id = cluster_id_of(NAME, rig.CONFIGURATION.members, settings)
         self.genesis = Genesis(cluster_id=cluster_id, group=NAME, configuration=rig.CONFIGURATION, settings=settings)
         self.takes_snapshots = True

@@ -20,17 +20,18 @@ from typing import Final
 
 import psutil
 
+from benchmarks import archived_day
+from benchmarks.against import running_sides
+from benchmarks.shapes.table import NO_WORSE
+from benchmarks.shapes.turns import Size, call_each
 from raft_actors import kv
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.kv.cli.demo_setup import ended_afterwards, fresh_directory, fresh_name
-from tests.benchmarks import archived_day
-from tests.benchmarks.against import BASE, HERE, running_sides
-from tests.benchmarks.figures import Figure, median_ratio, timed_ms
-from tests.benchmarks.shapes.table import NO_WORSE
-from tests.benchmarks.shapes.turns import Size, call_each
-from tests.benchmarks.stores import fresh_store
 from tests.support.bucket_servers import BUCKET
+from tests.support.checkouts import BASE, HERE
+from tests.support.measuring.figures import Figure, median_ratio, timed_ms
+from tests.support.measuring.stores import fresh_store
 from tests.support.s3 import CREDENTIALS, S3, options_for, s3_server
 
 CALLERS: Final = 256

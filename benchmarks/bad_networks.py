@@ -18,15 +18,17 @@ from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
 
+from benchmarks import crowd_trials, network_trials, wait_trials
+from benchmarks.against import reached
+from benchmarks.shapes.side import Turn
+from benchmarks.shapes.turns import Results, Run, Size, conditions
 from raft_actors import __version__
-from tests.benchmarks import crowd_trials, network_trials, wait_trials
-from tests.benchmarks.against import BASE, HERE, commit_of, reached
-from tests.benchmarks.figures import short
-from tests.benchmarks.shapes.side import Turn
-from tests.benchmarks.shapes.turns import Results, Run, Size, conditions
+from tests.support.checkouts import BASE, HERE, commit_of
+from tests.support.measuring.figures import short
+from tests.support.simulation import far_follower
 
 RAY: Final = "ray"
-TRIALS: Final = network_trials.TRIALS | wait_trials.TRIALS
+TRIALS: Final = network_trials.TRIALS | far_follower.TRIALS | wait_trials.TRIALS
 ON_RAY: Final = frozenset({RAY, "ray-lock", "ray-slow-disks", "ray-crash"})
 RATE_MUST: Final = 0.9
 OTHER_MUST: Final = 0.85
@@ -209,7 +211,7 @@ def run_bad_networks(
 
 
 def _in_tree(tree: Path, trial: str, *arguments: object) -> Turn:
-    script = next(each for each in (network_trials, wait_trials, crowd_trials) if trial in each.TRIALS)
+    script = next(each for each in (network_trials, far_follower, wait_trials, crowd_trials) if trial in each.TRIALS)
     command = [sys.executable, "-P", str(script.__file__), trial, *map(str, arguments)]
     printed = subprocess.check_output(command, cwd=tree, env=os.environ | {"PYTHONPATH": str(tree)}, text=True)
     figures: Turn = json.loads(next(line[1:] for line in printed.splitlines() if line.startswith("= ")))

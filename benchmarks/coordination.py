@@ -18,15 +18,15 @@ from typing import Final
 
 import ray
 
+from benchmarks.queues import measure_queues
+from benchmarks.rivals.registry import RIVALS
 from raft_actors import kv
 from raft_actors.client.operation import OperationKind, RawRequest
 from raft_actors.kv.protocol.leases import encode_renew
 from raft_actors.kv.protocol.results import decode_ended
 from raft_actors.network.actors import IN_NO_GROUP
-from tests.benchmarks.figures import Figure, median_ratio, timed_ms
-from tests.benchmarks.load import Outstanding
-from tests.benchmarks.queues import measure_queues
-from tests.benchmarks.rivals.registry import RIVALS
+from tests.support.measuring.figures import Figure, median_ratio, timed_ms
+from tests.support.measuring.load import Outstanding
 
 TIMEOUT_S: Final = 30.0
 TTL_S: Final = 5.0
@@ -174,7 +174,7 @@ def _locks_of_many(store: kv.Client) -> Iterator[Figure]:
 
 
 async def _redis_locks(directory: Path) -> float:
-    with import_module("tests.benchmarks.rivals.redis_server").started(directory) as (server, _):
+    with import_module("benchmarks.rivals.redis_server").started(directory) as (server, _):
         async with server.async_client() as client:
 
             async def lock(caller: int) -> None:
@@ -185,7 +185,7 @@ async def _redis_locks(directory: Path) -> float:
 
 
 async def _zookeeper_locks(directory: Path) -> float:
-    async with import_module("tests.benchmarks.rivals.zookeeper_members").zookeeper(directory) as (client, _):
+    async with import_module("benchmarks.rivals.zookeeper_members").zookeeper(directory) as (client, _):
 
         def lock(caller: int) -> None:
             with client.Lock(f"/of {caller}"):

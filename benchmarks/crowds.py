@@ -10,12 +10,13 @@ from dataclasses import replace
 from statistics import median
 from typing import Final, NamedTuple
 
-from tests.benchmarks.against import BASE, HERE, compared_trees, reached, running_sides
-from tests.benchmarks.bad_networks import run_bad_networks
-from tests.benchmarks.figures import short
-from tests.benchmarks.shapes.side import STORE
-from tests.benchmarks.shapes.table import Load, Shape, gain
-from tests.benchmarks.shapes.turns import Contender, Results, Run, Size, conditions, measure, until_a_failure
+from benchmarks.against import reached, running_sides
+from benchmarks.bad_networks import run_bad_networks
+from benchmarks.shapes.side import STORE
+from benchmarks.shapes.table import Load, Shape, gain
+from benchmarks.shapes.turns import Contender, Results, Run, Size, conditions, measure, until_a_failure
+from tests.support.checkouts import BASE, HERE, compared_trees
+from tests.support.measuring.figures import short
 
 UNHARMED: Final = 0.88
 SEEDS: Final = 2

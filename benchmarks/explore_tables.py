@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import mean, median
 from typing import Final
 
-from tests.benchmarks.against import HERE
-from tests.benchmarks.shapes.side import Turn
-from tests.benchmarks.shapes.turns import Results
+from benchmarks.shapes.side import Turn
+from benchmarks.shapes.turns import Results
+from tests.support.checkouts import HERE
 
 CORRECTED: Final = "corrected"
 """Beside `HERE` and `BASE`: one turn with the "runs" and the "alarms" of the corrected program."""

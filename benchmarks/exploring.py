@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import math
-import subprocess
-import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -18,23 +15,24 @@ from typing import Final
 from unittest import mock
 
 import raft_actors
+from benchmarks import searches
+from benchmarks.explore_tables import CORRECTED, CRASH_RUNS, cpu_s, median_runs
+from benchmarks.searches import BUGS
+from benchmarks.shapes.side import Turn
+from benchmarks.shapes.turns import Results
 from raft_actors import Counterexample, TimeLimitReached, kv
 from raft_actors.kv.recipes import wait_queue
 from raft_actors.simulation.explore import schedule, search, shrinking
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import Outline, first_run
 from raft_actors.simulation.explore.trial import Trial
-from tests.benchmarks import searches
-from tests.benchmarks.against import BASE, HERE
-from tests.benchmarks.explore_tables import CORRECTED, CRASH_RUNS, cpu_s, median_runs
-from tests.benchmarks.figures import Figure
-from tests.benchmarks.searches import BUGS
-from tests.benchmarks.shapes.side import Turn
-from tests.benchmarks.shapes.turns import REPOSITORY, Results
-from tests.support.simulation import examples, planted_bugs, published_bugs
+from tests.support.checkouts import BASE, HERE
+from tests.support.measuring.figures import Figure
+from tests.support.simulation import examples
 from tests.support.simulation.crash_bugs import CRASH_BUGS, README_BUGS
 from tests.support.simulation.planted_bugs import Bug, Program, Sim
 from tests.support.simulation.published_bugs import PUBLISHED
+from tests.support.simulation.repeating import count_repeated
 
 NEEDS_STALLS: Final = "child of a finished parent"
 EARLY_RUNS_MAX: Final = 30
@@ -207,30 +205,3 @@ def _random_runs_until_found(program: Program, seed: int) -> float:
     calm = Trial(scenario=program.scenario, seed=seed * (schedule.RUNS_MAX + 1), options=options)
     trials = islice(schedule.random_trials(calm, first_run(calm, AppliedCommands())[1]), RANDOM_RUNS)
     return next((number for number, trial in enumerate(trials, 1) if trial.run().error is not None), RANDOM_RUNS)
-
-
-def count_repeated(name: str, failures: Sequence[Counterexample]) -> int:
-    """Returns how many of the failures their `code` repeats in a new process, with the same error and message."""
-    done = subprocess.run(
-        [sys.executable, "-m", __name__, name],
-        input=json.dumps([each.code for each in failures]),
-        stdout=subprocess.PIPE,
-        text=True,
-        check=True,
-        cwd=REPOSITORY,
-    )
-    return sum(again == repr(each.__cause__) for each, again in zip(failures, json.loads(done.stdout), strict=True))
-
-
-def _error_of(name: str, code: str) -> str | None:
-    scenario, machine = BUGS[name].wrong if name in BUGS else examples.program_of(name)
-    names = {"scenario": scenario, **({} if machine is None else {machine.__name__: machine})}
-    try:
-        exec(code, {**vars(planted_bugs), **vars(published_bugs), **names})
-    except Exception as error:
-        return repr(error.__cause__ if isinstance(error, Counterexample) else error)
-    return None
-
-
-if __name__ == "__main__":
-    print(json.dumps([_error_of(sys.argv[1], code) for code in json.load(sys.stdin)]))

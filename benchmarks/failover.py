@@ -16,8 +16,8 @@ from typing import Final
 
 from raft_actors import kv
 from raft_actors.kv.cli.demo_setup import StatusPoller, kill_leader
-from tests.benchmarks.figures import Figure, first_after
-from tests.benchmarks.stores import wait_until_whole
+from tests.support.measuring.figures import Figure, first_after
+from tests.support.measuring.stores import wait_until_whole
 
 EVERY_S: Final = 0.01
 PUT_TIMEOUT_S: Final = 10.0

@@ -39,10 +39,10 @@ from raft_actors.kv.cli.main import cli as raft_kv
 from raft_actors.kv.cli.options import Common
 from raft_actors.kv.config import encode_settings
 from raft_actors.protocol.codec import pack_fields
-from tests.benchmarks.figures import median_ratio, short
 from tests.support.archive import rig
 from tests.support.kv.backups import HOST_PART, saved, settings_of
 from tests.support.kv.store import Store
+from tests.support.measuring.figures import median_ratio, short
 
 LOSS: Final = 0.05
 """Of requests, and also of replies."""

@@ -13,12 +13,12 @@ from typing import Any, Final
 import psutil
 import ray
 
+from benchmarks.shapes.side import member_kinds
 from raft_actors import kv
 from raft_actors.config import RaftConfig
 from raft_actors.network.actors import IN_NO_GROUP
 from raft_actors.peer.actor import CONCURRENCY_GROUPS
-from tests.benchmarks.figures import Figure
-from tests.benchmarks.shapes.side import member_kinds
+from tests.support.measuring.figures import Figure
 
 MEMBERS: Final = 3
 SETTLE_S: Final = 5.0

@@ -1,4 +1,4 @@
-"""What some benchmarks need besides the tests' packages. The Makefile installs it into build/."""
+"""What some benchmarks need besides the tests' packages. benchmarks/Makefile installs it into build/."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from typing import Final, NamedTuple, NoReturn
 
 import click
 
-from tests.benchmarks.shapes.turns import REPOSITORY
+from benchmarks.shapes.turns import REPOSITORY
 
 BUILD: Final = REPOSITORY / "build"
 
 
 class Install(NamedTuple):
-    """A target of the Makefile, and how a benchmark finds what the target has installed."""
+    """A target of benchmarks/Makefile, and how a benchmark finds what the target has installed."""
 
     target: str
     environment: Mapping[str, str]
@@ -29,22 +29,23 @@ def _paths(programs: Path, packages: Path) -> dict[str, str]:
 
 
 _LIBRARIES_PYTHON: Final = BUILD / "libraries/bin/python"
-_AGENTS: Final = Install("build/libraries/.extras", {"DO_NOT_TRACK": "1"}, _LIBRARIES_PYTHON)
+_AGENTS: Final = Install("libraries", {"DO_NOT_TRACK": "1"}, _LIBRARIES_PYTHON)
 
 INSTALLS: Final = {
     "capacity": _AGENTS,
     "large-restart": _AGENTS,
     "large-replace": _AGENTS,
-    "serve": Install("build/libraries/.celery", {}, _LIBRARIES_PYTHON),
-    "entities": Install("build/restate/.installed", _paths(BUILD / "restate/bin", BUILD / "restate/python")),
-    "durable-rivals": Install("build/rivals/.installed", _paths(BUILD / "rivals/servers/bin", BUILD / "rivals/python")),
+    "serve": Install("celery", {}, _LIBRARIES_PYTHON),
+    "entities": Install("restate", _paths(BUILD / "restate/bin", BUILD / "restate/python")),
+    "durable-rivals": Install("rivals", _paths(BUILD / "rivals/servers/bin", BUILD / "rivals/python")),
 }
 """By the benchmark's name."""
 
 
 def install_and_restart(install: Install, arguments: Sequence[str]) -> NoReturn:
     """Installs what is missing, and replaces this process with the same benchmark in its environment."""
-    if subprocess.run(["make", "--no-print-directory", install.target], cwd=REPOSITORY, check=False).returncode:
-        raise click.ClickException(f"`make {install.target}` has failed, so the benchmark cannot run")
-    command = [str(install.python), "-m", "tests.benchmarks", "--no-install", *arguments]
+    make = ["make", "--no-print-directory", "-C", "benchmarks", install.target, f"BENCH_PYTHON={sys.executable}"]
+    if subprocess.run(make, cwd=REPOSITORY, check=False).returncode:
+        raise click.ClickException(f"`make -C benchmarks {install.target}` has failed, so the benchmark cannot run")
+    command = [str(install.python), "-m", "benchmarks", "--no-install", *arguments]
     os.execve(install.python, command, {**os.environ, **install.environment})

@@ -32,7 +32,7 @@ import pandas as pd
 from raft_actors import Durations, analysis, simulate
 from raft_actors.analysis.stats.confidence import RUNS_MIN, GroupedLatencies
 from raft_actors.analysis.stats.summary import QUANTILES, quantiles_by
-from tests.benchmarks.figures import Figure
+from tests.support.measuring.figures import Figure
 
 PUTS: Final = 1000
 DRAWS: Final = 200

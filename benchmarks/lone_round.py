@@ -16,10 +16,10 @@ from typing import Final
 import psutil
 import ray
 
+from benchmarks.addons.durable import subjects
+from benchmarks.shapes.side import member_kinds
 from raft_actors import kv
-from tests.benchmarks.durable import subjects
-from tests.benchmarks.figures import Figure
-from tests.benchmarks.shapes.side import member_kinds
+from tests.support.measuring.figures import Figure
 
 CALLS: Final = 1000
 LIBRARIES: Final = {"kernel": "the kernel", "/ray/": "Ray's native code", "python": "Python"}

@@ -8,18 +8,18 @@ from __future__ import annotations
 from statistics import median
 from typing import Final
 
-from tests.benchmarks import against, bad_networks, simulation
-from tests.benchmarks.against import HERE
-from tests.benchmarks.capacity import tables as capacity
-from tests.benchmarks.durable import comparison as durable
-from tests.benchmarks.durable.rivals.comparison import CONTENDERS, COUNTER_SHAPES
-from tests.benchmarks.durable.rivals.counters import RIVALS
-from tests.benchmarks.entities import comparison as entities
-from tests.benchmarks.figures import short
-from tests.benchmarks.rivals.comparison import rival_rows
-from tests.benchmarks.shapes.side import KINDS, PLAIN, STORE, Turn
-from tests.benchmarks.shapes.table import SHAPES
-from tests.benchmarks.shapes.turns import Results
+from benchmarks import against, bad_networks, simulation
+from benchmarks.addons.capacity import tables as capacity
+from benchmarks.addons.durable import comparison as durable
+from benchmarks.addons.durable.rivals.comparison import CONTENDERS, COUNTER_SHAPES
+from benchmarks.addons.durable.rivals.counters import RIVALS
+from benchmarks.addons.entities import comparison as entities
+from benchmarks.rivals.comparison import rival_rows
+from benchmarks.shapes.side import KINDS, PLAIN, STORE, Turn
+from benchmarks.shapes.table import SHAPES
+from benchmarks.shapes.turns import Results
+from tests.support.checkouts import HERE
+from tests.support.measuring.figures import short
 
 Rows = list[dict[str, str]]
 

@@ -513,29 +513,6 @@ def lagging_follower(size_mib: int, share: float, seed: int, slice_bytes: int = 
         return {"slowest": sim.now_s - began_s}
 
 
-def far_follower(seed: int, one_way_ms: float = 100, burst: int = 1, seconds: float = 10) -> Figures:
-    """A distant follower returns to a group with a small log, which gets 30 puts of 10 kB a second, in bursts."""
-
-    async def write() -> None:
-        for number in range(round(30 * (3 + seconds) / burst)):
-            for _ in range(burst):
-                store.submit_put(str(number % 3), bytes(10_000))
-            await asyncio.sleep(burst / 30)
-
-    with raft_actors.simulate(seed=seed, config=raft_actors.RaftConfig(snapshot_log_bytes=128 * 1024)) as sim:
-        store = sim.connect()
-        store.put("warm", 0, timeout_s=30)
-        far = sim.faults.pick("follower")
-        sim.faults.delay((one_way_ms, one_way_ms), dst=far)
-        sim.faults.delay((one_way_ms, one_way_ms), src=far)
-        cut, writing = sim.faults.isolate(far), sim.spawn(write())
-        sim.sleep(3)
-        sim.faults.remove(cut)
-        sim.gather(writing)
-    details = sim.run.events.query(f"kind == 'snapshot' and member == {far}")["details"]
-    return {"most": sum(json.loads(each)["how"] == "fetched" for each in details)}
-
-
 def zeros(size_bytes: int) -> type[raft_actors.StateMachine]:
     """Returns a state machine with a large snapshot."""
 
@@ -692,8 +669,6 @@ TRIALS: Final[dict[str, Callable[..., Figures]]] = {
     "crash-healed": partial(crashes, 600, is_healed=True),
     "short-cut": short_cut,
     "collapse-leader": partial(overload, 3, 45, 0, only_leader=True),
-    "far-follower": far_follower,
-    "far-follower-bursts": partial(far_follower, one_way_ms=250, burst=20),
     "snapshot-10": partial(lagging_follower, 256, 0.1),
     "snapshot-20": partial(lagging_follower, 128, 0.2),
     "ray": on_ray,

@@ -1,24 +1,29 @@
-"""Copies a benchmark's run to docs/results, and writes the tables of the README and the manual from there.
+"""Updates docs/results from a file in build/results: `make results FILE=build/results/chaos.csv`.
+
+Campaigns and benchmarks write only to build/, so a trial run changes no tracked file. This command publishes the latest
+run in FILE. After a benchmark, or without FILE, it also writes the benchmark tables of the documents again.
 
 A generated part is between the lines `<!-- measured: NAME -->` and `<!-- end -->`.
 """
 
 from __future__ import annotations
 
+import argparse
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tests.benchmarks import explore_tables, manual_tables, simulation
-from tests.benchmarks.capacity import tables as capacity
-from tests.benchmarks.durable.comparison import GOALS
-from tests.benchmarks.entities import comparison as entities
-from tests.benchmarks.published import publish_run, read_runs
-from tests.benchmarks.rivals.comparison import own_rows, rival_rows
-from tests.benchmarks.rivals.figure import draw
-from tests.benchmarks.shapes.table import SHAPES
-from tests.benchmarks.shapes.turns import REPOSITORY, Results, Run
+from benchmarks import explore_tables, manual_tables, simulation
+from benchmarks.addons.capacity import tables as capacity
+from benchmarks.addons.durable.comparison import GOALS
+from benchmarks.addons.entities import comparison as entities
+from benchmarks.published import publish_run, read_runs
+from benchmarks.rivals.comparison import own_rows, rival_rows
+from benchmarks.rivals.figure import draw
+from benchmarks.shapes.table import SHAPES
+from benchmarks.shapes.turns import REPOSITORY, Results, Run
+from tests.support.campaigns.results import publish_campaign
 
 
 class Part(NamedTuple):
@@ -94,3 +99,25 @@ def markdown(rows: Sequence[Mapping[str, str]]) -> str:
     """A table whose head is the keys of the rows."""
     lines = [list(rows[0]), ["---"] * len(rows[0]), *(list(row.values()) for row in rows)]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+PUBLISHERS: Final = {".csv": publish_campaign, ".json": publish_benchmark}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.publish", description=__doc__)
+    parser.add_argument("file", nargs="?", type=Path, metavar="FILE")
+    file = parser.parse_args().file
+    if file is not None:
+        if not file.is_file() or file.suffix not in PUBLISHERS:
+            parser.error(f"{file} is not a result: give the file that a campaign or benchmark names at its end")
+        try:
+            PUBLISHERS[file.suffix](file, PUBLISHED)
+        except ValueError as rejection:
+            parser.error(str(rejection))
+    if file is None or file.suffix == ".json":
+        write_documents()
+
+
+if __name__ == "__main__":
+    main()

@@ -10,8 +10,8 @@ import re
 from pathlib import Path
 from typing import Final
 
-from tests.benchmarks.against import BASE
-from tests.benchmarks.shapes.turns import Run
+from benchmarks.shapes.turns import Run
+from tests.support.checkouts import BASE
 
 BASE_MENTION: Final = re.compile(r"; the base is [^;]+(?=;|\.$)| The base is .+\.$")
 

@@ -13,11 +13,9 @@ from ray.util.queue import Empty
 from ray.util.queue import Queue as RayQueue
 
 from raft_actors import kv
-from raft_actors.kv.protocol.queues import Wait
-from raft_actors.kv.protocol.watch import WAIT_QUEUE, reservation_news
 from raft_actors.network.actors import IN_NO_GROUP
-from tests.benchmarks.figures import Figure, median_ratio
-from tests.support.kv.queues import QueueStore
+from tests.support.kv.queues import log_bytes_per_item
+from tests.support.measuring.figures import Figure, median_ratio
 
 TURNS: Final = 5
 CONSUMERS: Final = 16
@@ -81,31 +79,3 @@ def _per_second(
         began_s = time.perf_counter()
         consuming = consuming or [threads.submit(consume) for _ in range(CONSUMERS)]
         return count / (max(each.result() for each in consuming) - began_s)
-
-
-class _Counting(QueueStore):
-    command_bytes = 0
-
-    def apply(self, command: bytes) -> bytes:
-        self.command_bytes += len(command)
-        return super().apply(command)
-
-
-def log_bytes_per_item(consumer_count: int) -> float:
-    """Needs no Ray. Items come one at a time; each consumer that is notified claims, and then waits again."""
-    store = _Counting()
-    waiters = [store.wait(process) for process in range(consumer_count)]
-    store.command_bytes = 0
-    for item in range(BATCH):
-        since = store.machine.write_count
-        store.enqueue(item)
-        notified = store.machine.watched().changes.keys_after(since)
-        for process, waiter in enumerate(waiters):
-            if WAIT_QUEUE + reservation_news(waiter) in notified:
-                granted = store.claim(wait=Wait(waiter, process.to_bytes(8), goes_on=True))
-                if granted is not None and granted.item_count:
-                    granted = store.claim(granted.lease_id, wait=Wait(0, process.to_bytes(8), goes_on=True))
-                assert granted is not None
-                waiters[process] = granted.lease_id
-    assert store.state().unfinished == 0, "an item has reached no consumer"
-    return store.command_bytes / BATCH

@@ -20,14 +20,14 @@ from typing import Any, Final
 
 import ray
 
+from benchmarks.shapes.callers import awaited_loop, blocking_loop
 from raft_actors import kv
 from raft_actors.addons.durable_actors.monitoring.metrics import ActorMetrics
 from raft_actors.addons.durable_actors.wrapping.wrappers import instance_of
 from raft_actors.client.operation_rows import Records
 from raft_actors.recording.writer import RunFacts, RunWriter
-from tests.benchmarks.figures import Figure
-from tests.benchmarks.shapes.callers import awaited_loop, blocking_loop
-from tests.benchmarks.stores import fresh_store
+from tests.support.measuring.figures import Figure
+from tests.support.measuring.stores import fresh_store
 
 BUDGET_US: Final = 100
 SPAN_US_MAX: Final = {"unrecorded": 1, "recorded": 10}

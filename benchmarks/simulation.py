@@ -19,13 +19,13 @@ from typing import Final
 
 import click
 
+from benchmarks.against import reached
+from benchmarks.shapes.side import Turn
+from benchmarks.shapes.turns import Results, Run, Size, conditions, until_a_failure
 from raft_actors import Durations, analysis
 from raft_actors.analysis.stats.seeds import table_of_seeds
 from raft_actors.kv.cli.demo_setup import fresh_directory
-from tests.benchmarks.against import reached
-from tests.benchmarks.figures import short
-from tests.benchmarks.shapes.side import Turn
-from tests.benchmarks.shapes.turns import Results, Run, Size, conditions, until_a_failure
+from tests.support.measuring.figures import short
 
 KILLS: Final = "kills"
 SWEEP: Final = "sweep"

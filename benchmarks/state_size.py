@@ -1,7 +1,7 @@
 """Compares the size that the quota counts with the growth of a process's resident memory, and times the entries that
 remove many keys.
 
-    python -m tests.benchmarks.state_size [--keys 1000000] [KIND ...]
+    python -m benchmarks.state_size [--keys 1000000] [KIND ...]
 
 Each kind of state is built in a fresh process, by the store's machine alone. The exit code is 1 if a size is not within
 a factor of 1.5.

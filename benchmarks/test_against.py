@@ -8,11 +8,12 @@ from pathlib import Path
 import click
 import pytest
 
-from tests.benchmarks import against
-from tests.benchmarks.durable.actors import DURABLE
-from tests.benchmarks.durable.comparison import base_rows, byte_rows, goal_rows
-from tests.benchmarks.durable.table import NOT_SAVED
-from tests.benchmarks.shapes.side import Turn
+from benchmarks import against
+from benchmarks.addons.durable.actors import DURABLE
+from benchmarks.addons.durable.comparison import base_rows, byte_rows, goal_rows
+from benchmarks.addons.durable.table import NOT_SAVED
+from benchmarks.shapes.side import Turn
+from tests.support.checkouts import checkout, commit_of
 
 
 def turns(*values: float) -> list[Turn]:
@@ -68,10 +69,10 @@ def repository(tmp_path: Path) -> Path:
 
 
 def test_checkout_provides_the_commits_files_and_removes_them_afterwards(repository: Path) -> None:
-    with against.checkout(repository, "HEAD~1") as tree:
+    with checkout(repository, "HEAD~1") as tree:
         assert (tree / "file").read_text() == "old"
-        assert against.commit_of(tree) != against.commit_of(repository)
-        assert len(against.commit_of(tree)) == 8
+        assert commit_of(tree) != commit_of(repository)
+        assert len(commit_of(tree)) == 8
     assert not tree.parent.exists()
     listed = subprocess.run(
         ["git", "-C", str(repository), "worktree", "list"], capture_output=True, text=True, check=True
@@ -80,5 +81,5 @@ def test_checkout_provides_the_commits_files_and_removes_them_afterwards(reposit
 
 
 def test_an_unknown_commit_is_named_in_the_error(repository: Path) -> None:
-    with pytest.raises(click.ClickException, match="nowhere"), against.checkout(repository, "nowhere"):
+    with pytest.raises(click.ClickException, match="nowhere"), checkout(repository, "nowhere"):
         pass

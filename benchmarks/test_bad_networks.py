@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.benchmarks import network_trials
-from tests.benchmarks.bad_networks import target_rows
+from benchmarks import network_trials
+from benchmarks.bad_networks import target_rows
 
 pytestmark = pytest.mark.cpu_only
 

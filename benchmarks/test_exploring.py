@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from tests.benchmarks.against import HERE
-from tests.benchmarks.explore_tables import CORRECTED, TITLES, bug_rows, crash_rows
-from tests.benchmarks.searches import BUGS
-from tests.benchmarks.shapes.turns import Results
+from benchmarks.explore_tables import CORRECTED, TITLES, bug_rows, crash_rows
+from benchmarks.searches import BUGS
+from benchmarks.shapes.turns import Results
+from tests.support.checkouts import HERE
 
 
 def test_each_bug_has_a_title() -> None:

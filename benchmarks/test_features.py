@@ -6,9 +6,9 @@ from contextlib import nullcontext
 
 import pytest
 
+from benchmarks import features
+from benchmarks.features import FEATURES, Row, Size
 from raft_actors.kv.cli.options import Common
-from tests.benchmarks import features
-from tests.benchmarks.features import FEATURES, Row, Size
 
 TINY = Size(records=2, crowd=2, rounds=2, lossy_rounds=2, operations=10)
 

@@ -7,13 +7,21 @@ import queue
 
 import pytest
 
+from benchmarks.failover import key_of, lost_puts
 from raft_actors import kv
 from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.kv.cli.bench_faults import is_whole
-from tests.benchmarks.failover import key_of, lost_puts
-from tests.benchmarks.figures import Figure, as_unit_result, busy_cores, first_after, markdown_row, median_ratio, table
-from tests.benchmarks.load import Paced
 from tests.campaigns.soak import CONFIG, Soak, elections, log_bytes, slope_mb_per_hour
+from tests.support.measuring.figures import (
+    Figure,
+    as_unit_result,
+    busy_cores,
+    first_after,
+    markdown_row,
+    median_ratio,
+    table,
+)
+from tests.support.measuring.load import Paced
 
 
 class TestFigures:

@@ -6,19 +6,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.benchmarks import publish
-from tests.benchmarks.against import BASE, HERE
-from tests.benchmarks.bad_networks import ROWS, TRIALS
-from tests.benchmarks.durable.actors import DURABLE
-from tests.benchmarks.durable.rivals.comparison import CONTENDERS, COUNTER_SHAPES
-from tests.benchmarks.durable.table import DURABLE_SHAPES, NOT_SAVED
-from tests.benchmarks.explore_tables import CORRECTED
-from tests.benchmarks.manual_tables import NETWORK_FIGURES
-from tests.benchmarks.published import read_runs
-from tests.benchmarks.rivals.figure import draw
-from tests.benchmarks.shapes.side import KINDS, PLAIN, STORE
-from tests.benchmarks.shapes.table import SHAPES
-from tests.benchmarks.shapes.turns import Results, Run
+from benchmarks import publish
+from benchmarks.addons.durable.actors import DURABLE
+from benchmarks.addons.durable.rivals.comparison import CONTENDERS, COUNTER_SHAPES
+from benchmarks.addons.durable.table import DURABLE_SHAPES, NOT_SAVED
+from benchmarks.bad_networks import ROWS, TRIALS
+from benchmarks.explore_tables import CORRECTED
+from benchmarks.manual_tables import NETWORK_FIGURES
+from benchmarks.published import read_runs
+from benchmarks.rivals.figure import draw
+from benchmarks.shapes.side import KINDS, PLAIN, STORE
+from benchmarks.shapes.table import SHAPES
+from benchmarks.shapes.turns import Results, Run
+from tests.support.checkouts import BASE, HERE
 
 
 def published(folder: Path, name: str, results: Results, conditions: str) -> Path:

@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
+from benchmarks.addons.capacity.tables import target_rows
+from benchmarks.addons.entities.comparison import factor_rows, result_rows
+from benchmarks.shapes import far
+from benchmarks.shapes.callers import awaited_loop
+from benchmarks.shapes.side import KINDS, Turn, by_kind, cpu_s, summary
+from benchmarks.shapes.turns import Contender, Size, measure
 from raft_actors.core.types import MemberId
 from raft_actors.network.names import server_name
-from tests.benchmarks.against import BASE, HERE
-from tests.benchmarks.capacity.tables import target_rows
-from tests.benchmarks.entities.comparison import factor_rows, result_rows
-from tests.benchmarks.shapes import far
-from tests.benchmarks.shapes.callers import awaited_loop
-from tests.benchmarks.shapes.side import KINDS, Turn, by_kind, cpu_s, summary
-from tests.benchmarks.shapes.turns import Contender, Size, measure
+from tests.support.checkouts import BASE, HERE
 
 
 class Side:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from benchmarks import simulation
+from benchmarks.shapes.turns import Results
 from raft_actors import Durations
-from tests.benchmarks import simulation
-from tests.benchmarks.shapes.turns import Results
 
 KILLS = {"elect_ms count": 100, "elect_ms p50": 800, "elect_ms p90": 1000, "gap_ms p50": 1000}
 RESULTS: Results = {

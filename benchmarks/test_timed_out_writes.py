@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks import timed_out_writes as runs
 from raft_actors import analysis
 from raft_actors.analysis import Judgement, Run
 from raft_actors.analysis.checker import search
 from raft_actors.recording.schema import Row
-from tests.benchmarks import timed_out_writes as runs
 from tests.support.analysis.calls import append, get, history
 
 pytestmark = [pytest.mark.cpu_only, pytest.mark.long]

@@ -25,11 +25,11 @@ from ray import serve
 from ray.serve.schema import CeleryAdapterConfig, TaskProcessorConfig
 from ray.serve.task_consumer import instantiate_adapter_from_config, task_consumer, task_handler
 
+from benchmarks.rivals import redis_server
+from benchmarks.rivals.interface import program_version
 from raft_actors.kv.cli.demo_setup import fresh_directory, ray_running
-from tests.benchmarks.figures import Figure, machine, median_ratio, table
-from tests.benchmarks.rivals import redis_server
-from tests.benchmarks.rivals.interface import program_version
-from tests.benchmarks.stores import fresh_store
+from tests.support.measuring.figures import Figure, machine, median_ratio, table
+from tests.support.measuring.stores import fresh_store
 
 CONCURRENCY: Final = 16
 POLL_S: Final = 0.005

@@ -6,11 +6,10 @@ from collections.abc import Callable, Sequence
 from statistics import median
 from typing import Final
 
-from tests.benchmarks.figures import short
-from tests.benchmarks.rivals.registry import RIVALS
-from tests.benchmarks.shapes.side import PLAIN, STORE
-from tests.benchmarks.shapes.table import SHAPES, Load
-from tests.benchmarks.shapes.turns import (
+from benchmarks.rivals.registry import RIVALS
+from benchmarks.shapes.side import PLAIN, STORE
+from benchmarks.shapes.table import SHAPES, Load
+from benchmarks.shapes.turns import (
     REPOSITORY,
     Contender,
     Results,
@@ -21,6 +20,7 @@ from tests.benchmarks.shapes.turns import (
     running_side,
     until_a_failure,
 )
+from tests.support.measuring.figures import short
 
 COMPARED: Final = (
     *("far-16-put", "far-16-get", "far-16-lease-get", "far-16-lock", "near-16-put", "aio-256", "100-kb"),

@@ -18,9 +18,10 @@ from urllib.parse import urlsplit
 import aetcd
 import grpc
 
-from tests.benchmarks.rivals.interface import START_TIMEOUT_S, free_ports, program_version, servers
-from tests.benchmarks.shapes.candidates import TIMEOUT_S, AsyncCall, Call, by_put_and_get
-from tests.benchmarks.shapes.table import Operation
+from benchmarks.rivals.interface import START_TIMEOUT_S, program_version, servers
+from benchmarks.shapes.candidates import TIMEOUT_S, AsyncCall, Call, by_put_and_get
+from benchmarks.shapes.table import Operation
+from tests.support.bucket_servers import free_ports
 
 MEMBERS: Final = 3
 POLL_S: Final = 0.1

@@ -10,9 +10,9 @@ from typing import Final
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from tests.benchmarks.shapes.side import STORE, Turn
-from tests.benchmarks.shapes.table import SHAPES
-from tests.benchmarks.shapes.turns import Results
+from benchmarks.shapes.side import STORE, Turn
+from benchmarks.shapes.table import SHAPES
+from benchmarks.shapes.turns import Results
 
 PANELS: Final = ("far-16-put", "far-16-lease-get", "aio-256", "100-kb")
 OURS_COLOR: Final = "#1f5fa8"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shutil
-import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -75,16 +74,6 @@ def until_up[T](attempt: Callable[[], T], directory: Path) -> T:
                 log = (directory / "log").read_text()[-LOG_SHOWN:]
                 raise TimeoutError(f"no answer in {START_TIMEOUT_S:.0f} s: {error}\n{log}") from error
         time.sleep(POLL_S)
-
-
-def free_ports(count: int) -> list[int]:
-    """Ports of the loopback address that no program listens on at this moment."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    try:
-        return [each.getsockname()[1] for each in sockets]
-    finally:
-        for each in sockets:
-            each.close()
 
 
 def program_version(program: str) -> str:

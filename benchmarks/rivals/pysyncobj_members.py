@@ -20,10 +20,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 
-from tests.benchmarks.rivals.interface import START_TIMEOUT_S, free_ports, servers
+from benchmarks.rivals.interface import START_TIMEOUT_S, servers
+from tests.support.bucket_servers import free_ports
 
 if TYPE_CHECKING:  # a follower's process needs no Ray
-    from tests.benchmarks.shapes.candidates import AsyncCall
+    from benchmarks.shapes.candidates import AsyncCall
 
 MEMBERS: Final = 3
 SEND_PERIOD_S: Final = 0.002

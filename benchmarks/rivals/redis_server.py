@@ -11,9 +11,10 @@ from typing import Final
 
 import redis.asyncio
 
-from tests.benchmarks.rivals.interface import free_ports, program_version, servers, until_up
-from tests.benchmarks.shapes.candidates import AsyncCall, Call, by_put_and_get
-from tests.benchmarks.shapes.table import Operation
+from benchmarks.rivals.interface import program_version, servers, until_up
+from benchmarks.shapes.candidates import AsyncCall, Call, by_put_and_get
+from benchmarks.shapes.table import Operation
+from tests.support.bucket_servers import free_ports
 
 CONNECTIONS_MAX: Final = 2000
 """Each caller has one; the library's own limit is 100."""

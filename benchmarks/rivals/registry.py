@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.benchmarks.rivals.interface import Rival
+from benchmarks.rivals.interface import Rival
 
 RIVALS: Final = (
     Rival(

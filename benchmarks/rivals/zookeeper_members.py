@@ -12,7 +12,8 @@ from typing import Final
 
 from kazoo.client import KazooClient
 
-from tests.benchmarks.rivals.interface import START_TIMEOUT_S, free_ports, servers
+from benchmarks.rivals.interface import START_TIMEOUT_S, servers
+from tests.support.bucket_servers import free_ports
 
 PROGRAM: Final = "/usr/share/zookeeper/bin/zkServer.sh"
 """Where Debian puts it."""

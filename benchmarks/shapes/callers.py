@@ -11,8 +11,8 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import Final
 
-from tests.benchmarks.shapes.candidates import TIMEOUT_S, AsyncCall, Call, Candidate
-from tests.benchmarks.shapes.table import Load, Operation
+from benchmarks.shapes.candidates import TIMEOUT_S, AsyncCall, Call, Candidate
+from benchmarks.shapes.table import Load, Operation
 
 KEYS: Final = 1000
 CONNECTING_S: Final = 0.15

@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 import ray
 
-from tests.benchmarks.shapes.table import Operation
+from benchmarks.shapes.table import Operation
 
 TIMEOUT_S: Final = 60.0
 

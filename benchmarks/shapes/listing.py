@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import ray
 
+from benchmarks.addons.reserved import unreserved
 from raft_actors import kv
 from raft_actors.kv.cli import doctor
-from tests.benchmarks.reserved import unreserved
 
 STATES: Final = 1111
 KEY: Final = "original"

@@ -1,6 +1,6 @@
 """One "side" of a comparison: a process with its own Ray, store and callers, which measures a turn on request.
 
-turns.py starts it in a separate folder, as `python -m tests.benchmarks.shapes.side DESCRIPTOR CPUS`.
+turns.py starts it in a separate folder, as `python -m benchmarks.shapes.side DESCRIPTOR CPUS`.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 import psutil
 import ray
 
+from benchmarks.addons.durable.actors import SubjectActors
+from benchmarks.addons.durable.rivals.counters import Counters
+from benchmarks.addons.durable.table import DurableShape
+from benchmarks.shapes import listing
+from benchmarks.shapes.callers import KEYS, Caller, first_contact, key_of
+from benchmarks.shapes.candidates import TIMEOUT_S, Candidate, PlainActor, PlainDict, Store
+from benchmarks.shapes.table import Load, Shape, StoreName
 from raft_actors import kv
 from raft_actors.core.types import MemberId
 from raft_actors.network.actors import find_actor
 from raft_actors.network.names import server_name
-from tests.benchmarks.durable.actors import SubjectActors
-from tests.benchmarks.durable.rivals.counters import Counters
-from tests.benchmarks.durable.table import DurableShape
-from tests.benchmarks.shapes import listing
-from tests.benchmarks.shapes.callers import KEYS, Caller, first_contact, key_of
-from tests.benchmarks.shapes.candidates import TIMEOUT_S, Candidate, PlainActor, PlainDict, Store
-from tests.benchmarks.shapes.table import Load, Shape, StoreName
 
 Turn: TypeAlias = dict[str, float]
 """Measures by name. `cpu_us` is the CPU time of one operation; under each of `KINDS` stands that kind's part of it."""
@@ -117,7 +117,7 @@ class Side:
         """Make a candidate of this module of rivals/. Returns its versions."""
         directory = self._directory.with_name(module)
         directory.mkdir()
-        started = import_module(f"tests.benchmarks.rivals.{module}").started(directory)
+        started = import_module(f"benchmarks.rivals.{module}").started(directory)
         self._candidates[name], versions = self._rivals.enter_context(started)
         return str(versions)
 

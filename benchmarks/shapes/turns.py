@@ -20,14 +20,14 @@ import click
 import psutil
 import ray
 
+from benchmarks.shapes.side import STORE, Turn
+from benchmarks.shapes.table import SHAPES, Load, Shape
 from raft_actors import __version__
 from raft_actors.kv.cli.demo_setup import fresh_directory
-from tests.benchmarks.figures import machine
-from tests.benchmarks.shapes.side import STORE, Turn
-from tests.benchmarks.shapes.table import SHAPES, Load, Shape
+from tests.support.measuring.figures import machine
 
-REPOSITORY: Final = Path(__file__).resolve().parents[3]
-SIDE: Final = (sys.executable, "-m", "tests.benchmarks.shapes.side")
+REPOSITORY: Final = Path(__file__).resolve().parents[2]
+SIDE: Final = (sys.executable, "-m", "benchmarks.shapes.side")
 ANSWER_TIMEOUT_S: Final = 600.0
 END_TIMEOUT_S: Final = 5.0
 LINES_SHOWN: Final = 15
@@ -131,7 +131,8 @@ def running_side(name: str, tree: Path, cpus: int, command: Sequence[str] = SIDE
     """A side with the package of `tree` and the benchmarks of this repository. None of its processes remains."""
     folder = fresh_directory("side")
     shutil.copytree(tree / "raft_actors", folder / "raft_actors")  # so that an edit during the run changes nothing
-    (folder / "tests").symlink_to(REPOSITORY / "tests")
+    for package in ("benchmarks", "tests"):
+        (folder / package).symlink_to(REPOSITORY / package)
     (folder / "sitecustomize.py").symlink_to(Path(__file__).resolve().with_name("far.py"))
     path = filter(None, (str(folder), os.environ.get("PYTHONPATH")))
     ours, theirs = Pipe()

@@ -45,7 +45,7 @@ NUMBER_MAX: Final = 2**53 - 1
 
 KEY_OVERHEAD_BYTES: Final = 200
 """The memory that a key takes beyond its bytes and its value's: Python's objects, and the slots in the dict and the
-order. `python -m tests.benchmarks.state_size` compares it with a process's growth."""
+order. `python -m benchmarks.state_size` compares it with a process's growth."""
 EXPIRY_OVERHEAD_BYTES: Final = 90
 """The memory that an expiry takes beyond the copy of the key in the index."""
 OVERDRAFT_BYTES_MIN: Final = 64 * 2**20

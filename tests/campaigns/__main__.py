@@ -35,7 +35,8 @@ CAMPAIGNS: Final = {
     "sim-members": Entry("Change members at random in simulations, and check each run.", "tests.simulation.members"),
     "sim-catalogue": Entry(
         "Simulate the scenarios of the Ruaft and MIT Raft test suites, on all seeds.",
-        "pytest -n 2 --dist worksteal -o timeout=1800 -o faulthandler_timeout=0 tests/simulation/sim/test_catalogue.py",
+        "pytest -n 2 --dist worksteal -o timeout=1800 -o faulthandler_timeout=0 "
+        "tests/simulation/catalogue/test_catalogue.py",
     ),
     "storage": Entry(
         "Test the storage layer with crashes, corruption, I/O errors and malformed input.",
@@ -43,7 +44,7 @@ CAMPAIGNS: Final = {
     ),
     "durable-differential": Entry(
         "Compare durable classes with plain ones, on SCRIPTS=500 new random scripts.",
-        f"pytest -q -n {CORES} -o timeout=0 tests/unit/kv/durable_actors/test_differential.py",
+        f"pytest -q -n {CORES} -o timeout=0 tests/unit/addons/durable_actors/test_differential.py",
         {"DIFFERENTIAL_SCRIPTS": os.environ.get("SCRIPTS", "500")},
     ),
     "races": Entry(
@@ -78,15 +79,15 @@ CAMPAIGNS: Final = {
         "Test the archive with cloned disks, retried restores and missing objects.", "tests.campaigns.archive_accidents"
     ),
     "durable-actors": Entry(
-        "Kill and pause durable actors, and check that each call applies once.", "tests.campaigns.durable_actors"
+        "Kill and pause durable actors, and check that each call applies once.", "tests.campaigns.addons.durable_actors"
     ),
     "entities": Entry(
         "Kill the hosts of 1,000 accounts and the leader, and check that each transfer and timer applies once.",
-        "tests.campaigns.entities",
+        "tests.campaigns.addons.entities",
     ),
     "life-cycle": Entry(
         "Overlap calls, deletions, deployments and faults of entities in memory, and compare with a plain model.",
-        f"tests.campaigns.life_cycle --workers {CORES}",
+        f"tests.campaigns.addons.life_cycle --workers {CORES}",
     ),
     "perfetto": Entry("Check that Perfetto reads every span of a trace (needs Node.js).", "tests.campaigns.perfetto"),
     "netns-chaos": Entry(
@@ -108,7 +109,7 @@ CAMPAIGNS: Final = {
     ),
     "host-churn": Entry(
         "Drain and kill the nodes of entities' hosts under Ray's autoscaler (needs root, iproute2).",
-        "tests.campaigns.churn.hosts",
+        "tests.campaigns.addons.host_churn",
     ),
     "power-cuts": Entry(
         "Cut the power of an ext4 file system on a loop device (needs root).", "tests.campaigns.power_cuts"

@@ -25,7 +25,7 @@ import ray
 from raft_actors import kv
 from raft_actors.cluster.caller.status import archive_loss
 from raft_actors.errors import ArchiveInUse, ArchiveRejected
-from tests.campaigns import Options, run_cases
+from tests.support.campaigns import Options, run_cases
 
 NAME: Final = "prod"
 KEYS: Final = 1000

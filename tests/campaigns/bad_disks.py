@@ -28,10 +28,10 @@ from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.cluster.members.actors import peers_of
 from raft_actors.kv.cli.demo_setup import fresh_directory
 from raft_actors.kv.cli.doctor import examine
-from tests.campaigns import Campaign, Finding, Options, UnitResult
 from tests.campaigns.churn.counter import STORE
 from tests.campaigns.churn.load import Load
 from tests.campaigns.churn.verdict import MEMBERS, findings, longest_pause_s, why_not_whole
+from tests.support.campaigns import Campaign, Finding, Options, UnitResult
 from tests.support.cluster.three_nodes import Nodes
 from tests.support.cluster.world import eventually
 

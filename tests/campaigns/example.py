@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from tests.campaigns import Campaign, Finding, Options, UnitResult
+from tests.support.campaigns import Campaign, Finding, Options, UnitResult
 
 
 def run_unit(unit: int, *, home: str, sleep_s: float = 0.0, misdeeds: tuple[str, ...] = ()) -> UnitResult:

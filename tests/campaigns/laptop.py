@@ -17,7 +17,7 @@ from typing import Final
 
 from raft_actors import analysis
 from raft_actors.analysis.arguments import clock_bound
-from tests.campaigns.outcome import ROOT
+from tests.support.campaigns.outcome import ROOT
 from tests.support.cluster.isolated_cluster import (
     ADDRESS,
     ENVIRONMENT,
@@ -82,7 +82,7 @@ class User:
 
 def install_wheel(folder: Path) -> Path:
     """Builds the wheel, and returns a new environment that has it."""
-    ignored = shutil.ignore_patterns(".*", "build", "tests", "docs", "__pycache__", "*.egg-info")
+    ignored = shutil.ignore_patterns(".*", "build", "tests", "benchmarks", "docs", "__pycache__", "*.egg-info")
     sources = shutil.copytree(ROOT, folder / "sources", symlinks=True, ignore=ignored)
     uv, venv = (sys.executable, "-m", "uv", "--quiet"), folder / "venv"
     subprocess.run([*uv, "build", "--wheel", "--python", sys.executable, "--out-dir", folder, sources], check=True)

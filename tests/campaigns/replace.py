@@ -21,11 +21,11 @@ from raft_actors.config import MIB
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.cli.demo_setup import StatusPoller, fresh_directory
 from raft_actors.kv.cli.demo_steps import NotInTime
-from tests.benchmarks.figures import Figure, as_unit_result
-from tests.benchmarks.load import Puts
-from tests.benchmarks.nodes import ray_of_nodes
-from tests.benchmarks.stores import wait_until_whole
-from tests.campaigns import Campaign, Options, UnitResult
+from tests.support.campaigns import Campaign, Options, UnitResult
+from tests.support.measuring.figures import Figure, as_unit_result
+from tests.support.measuring.load import Puts
+from tests.support.measuring.nodes import ray_of_nodes
+from tests.support.measuring.stores import wait_until_whole
 
 RACKS: Final = ("a", "b", "c")
 STORE_BYTES: Final = 100 * MIB

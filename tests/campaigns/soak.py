@@ -20,10 +20,10 @@ import psutil
 from raft_actors import kv
 from raft_actors.config import MIB
 from raft_actors.kv.cli.demo_setup import StatusPoller, ray_running
-from tests.benchmarks.figures import Figure, as_unit_result
-from tests.benchmarks.load import Outstanding
-from tests.benchmarks.stores import fresh_store, wait_until_whole
-from tests.campaigns import Campaign, Options, UnitResult
+from tests.support.campaigns import Campaign, Options, UnitResult
+from tests.support.measuring.figures import Figure, as_unit_result
+from tests.support.measuring.load import Outstanding
+from tests.support.measuring.stores import fresh_store, wait_until_whole
 
 Load: TypeAlias = Literal["idle", "full"]
 

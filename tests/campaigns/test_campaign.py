@@ -18,11 +18,11 @@ from typing import Any
 
 import pytest
 
-from tests.campaigns import Campaign, Options, Report, run_cases
-from tests.campaigns.campaign import COMPLETE, MINUTES_UP, TOO_MANY_FINDS
 from tests.campaigns.example import run_case, run_unit
-from tests.campaigns.outcome import ROOT
-from tests.campaigns.workers import UNITS_PER_PROCESS
+from tests.support.campaigns import Campaign, Options, Report, run_cases
+from tests.support.campaigns.campaign import COMPLETE, MINUTES_UP, TOO_MANY_FINDS
+from tests.support.campaigns.outcome import ROOT
+from tests.support.campaigns.workers import UNITS_PER_PROCESS
 
 pytestmark = pytest.mark.long
 

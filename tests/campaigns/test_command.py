@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns.__main__ import CAMPAIGNS, main
-from tests.campaigns.outcome import ROOT
+from tests.support.campaigns.outcome import ROOT
 
 
 @pytest.mark.parametrize("name", CAMPAIGNS)

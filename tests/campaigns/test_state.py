@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns.outcome import Finding, UnitResult
-from tests.campaigns.results import publish_campaign, replace_rows, row_of, write_findings, write_row
-from tests.campaigns.state import RunState, code_digest, load_or_start
+from tests.support.campaigns.outcome import Finding, UnitResult
+from tests.support.campaigns.results import publish_campaign, replace_rows, row_of, write_findings, write_row
+from tests.support.campaigns.state import RunState, code_digest, load_or_start
 
 
 def state(started: str = "then", **parameters: int) -> RunState:

@@ -8,12 +8,14 @@ from __future__ import annotations
 import logging
 import os
 import secrets
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partialmethod
 from pathlib import Path
 
 import pytest
+import ray
 from ray._private.node import Node
 from ray._private.parameter import RayParams
 
@@ -21,6 +23,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.network.local_ray import local_ray
 from raft_actors.storage.directory import open_data_directory
 from raft_actors.storage.files import Files
+from tests.integration.libraries.guests import running_store
 from tests.support import process_threads
 from tests.support.cluster.world import (
     FOR_WORKERS,
@@ -64,10 +67,39 @@ def ray_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session")
+def whole_ray(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Starts Ray for the tests with other libraries, and a store named `running`.
+
+    This Ray has a dashboard, for submitting jobs, and ordinary workers.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RAFT_ACTORS_HOME", str(tmp_path_factory.mktemp("home")))
+        patch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)  # a job's `python` is the node's
+        patch.setenv("RAY_DATA_USAGE_CLUSTER_METRICS_DISABLED", "1")  # nothing can end the thread that polls them
+        patch.setenv("DO_NOT_TRACK", "1")  # or pydantic-ai may look for a newer release
+        ray.init(
+            address="local",
+            num_cpus=4,
+            include_dashboard=True,
+            object_store_memory=2 * OBJECT_STORE_BYTES,
+            log_to_driver=False,
+            logging_level=logging.ERROR,
+        )
+        with running_store(str(tmp_path_factory.mktemp("running"))):
+            yield
+        ray.shutdown()
+
+
 @pytest.fixture(autouse=True, scope="module")
 def end_the_drivers_threads() -> Iterator[None]:
     """Each file is like a program of its own, whose background threads end with the program."""
     yield
+    # Serve's handles share one router thread, which `serve.shutdown` leaves running. A later handle starts another.
+    router = getattr(sys.modules.get("ray.serve._private.router"), "SingletonThreadRouter", None)
+    if router is not None and router._asyncio_loop is not None:
+        process_threads.end_loop(router._asyncio_loop)
+        router._asyncio_loop = None
     process_threads.end_the_drivers_threads()
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 from raft_actors.analysis.__main__ import main as raft_analysis
 from raft_actors.kv.cli.main import cli as raft_kv
 from tests.campaigns.__main__ import CAMPAIGNS
+from tests.support.repository.sources import ROOT
 
-ROOT = Path(__file__).resolve().parents[3]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 TEST = re.compile(r"`(tests/[\w/]+\.py)(?:::(\w+))?(?:::(\w+))?`")
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
@@ -74,7 +74,7 @@ def commands_of(program: str) -> frozenset[str]:
 
 
 def missing_commands(document: Path) -> list[str]:
-    from tests.benchmarks.__main__ import main as benchmarks  # takes a second
+    from benchmarks.__main__ import main as benchmarks  # takes a second
 
     missing = []
     for script, program, _options, command in PROGRAM.findall("\n".join(CODE.findall(document.read_text()))):

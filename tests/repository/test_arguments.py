@@ -61,7 +61,7 @@ NUMBER = Kind(
 )
 
 CHECKED_IN_THE_CALL = {"kv.enqueue:delay_s", "kv.send:delay_s"}
-"""The error must undo the durable call (tests/unit/kv/durable_actors/test_state.py, "bad delay")."""
+"""The error must undo the durable call (tests/unit/addons/durable_actors/test_state.py, "bad delay")."""
 
 CHECK_THEIR_OWN_TYPES = re.compile(
     r"analysis\.(actor_crashes|attribute_writes|batch_sizes|overview|replication_lag|resources|run_calls)"  # only a run

@@ -11,7 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.benchmarks import publish
+from benchmarks import publish
+from tests.repository.documents import (
+    DOCUMENTS,
+    ROOT,
+    missing_commands,
+    missing_links,
+    missing_tests,
+)
 from tests.support.repository.blocks import (
     CHAT_MODULE,
     DOCS,
@@ -21,13 +28,6 @@ from tests.support.repository.blocks import (
     GUIDE,
     PROGRAMS,
     TOUR,
-)
-from tests.support.repository.documents import (
-    DOCUMENTS,
-    ROOT,
-    missing_commands,
-    missing_links,
-    missing_tests,
 )
 from tests.support.repository.sources import FOLDERS
 

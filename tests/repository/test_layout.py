@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from configparser import ConfigParser
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from tests.support.repository.sources import FOLDERS, ROOT, parse
 
 TESTS = ROOT / "tests"
+FILES = [*TESTS.rglob("*.py"), *(ROOT / "benchmarks").rglob("*.py")]
 
 
 def packages_in(folder: Path) -> set[str]:
@@ -22,12 +24,24 @@ def test_unit_test_folders_mirror_the_product() -> None:
     assert packages_in(ROOT / "raft_actors") - packages_in(TESTS / "unit") == set()
 
 
+def test_the_import_contract_covers_every_file() -> None:
+    contracts = ConfigParser()
+    contracts.read(TESTS / ".importlinter")
+    names = contracts["importlinter:contract:test-layers"]["layers"].replace("|", " ").split()
+    layers = {ROOT.joinpath(*name.split(".")) for name in names}
+    assert [path for path in FILES if layers.isdisjoint(path.parents)] == [TESTS / "__init__.py"]
+
+    folders = {folder for path in FILES for folder in path.parents if ROOT in folder.parents}
+    assert [folder for folder in folders if not (folder / "__init__.py").exists()] == []
+
+
 @pytest.mark.long
 def test_no_file_imports_from_a_test_module() -> None:
-    texts = {str(path.relative_to(ROOT)): path.read_text() for path in TESTS.rglob("*.py")}
+    texts = {str(path.relative_to(ROOT)): path.read_text() for path in FILES}
     may_name_one = re.compile(r"[ .(](?<!def )test_")  # to parse all files would take seconds
     files = (parse(path, text) for path, text in texts.items() if may_name_one.search(text))
-    imports = [(file.path, found.name) for file in files for found in file.imports if found.name.startswith("tests.")]
+    ours = ("tests.", "benchmarks.")
+    imports = [(file.path, found.name) for file in files for found in file.imports if found.name.startswith(ours)]
     assert len(imports) > 100
     assert [(path, name) for path, name in imports if ".test_" in name] == []
 

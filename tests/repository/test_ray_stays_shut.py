@@ -1,4 +1,4 @@
-"""The fixture of tests/conftest.py: no test starts Ray unless it is marked `cluster`."""
+"""The fixture of conftest.py: no test starts Ray unless it is marked `cluster`."""
 
 from __future__ import annotations
 

@@ -57,6 +57,7 @@ def _comes_up(server: subprocess.Popen[bytes], make_bucket: Callable[[], bool]) 
 
 
 def free_ports(count: int) -> list[int]:
+    """Ports of the loopback address that no program listens on at this moment."""
     with ExitStack() as stack:
         return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
 

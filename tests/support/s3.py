@@ -1,6 +1,6 @@
 """An S3 server on loopback, and a proxy in front of it that injects faults such as delays and error responses.
 
-The fixture `s3` (tests/conftest.py) gives each test an `S3` of its own. Outside pytest:
+The fixture `s3` (conftest.py) gives each test an `S3` of its own. Outside pytest:
 
     with s3_server() as endpoint:
         archive = kv.ArchiveConfig(storage_options=options_for(endpoint))

@@ -1,6 +1,6 @@
 """Prints one line for all parts of `make test` or `make test-rest`, and fails unless every part has passed.
 
-    python -m tests.summary SECONDS build/tests/quick.xml build/tests/quick-on-ray.xml
+    python -m tests.support.summary SECONDS build/tests/quick.xml build/tests/quick-on-ray.xml
 
 The files are pytest's JUnit reports. The Makefile puts a file `.ok` beside the report of a part that exits with 0.
 """

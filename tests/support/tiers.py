@@ -22,8 +22,9 @@ TIERS: Final = ("default", "quick", "long", "catalogue", "slow_cluster", "librar
 LANES: Final = ("main", "kv", "cpu_only", "cluster")
 """The last two are markers. The other tests are divided by folder, so that no process imports all test files."""
 
-_TESTS: Final = Path(__file__).parents[1]
-_KV_TESTS: Final = _TESTS / "unit" / "kv"
+_ROOT: Final = Path(__file__).parents[2]
+_TESTS: Final = (_ROOT / "tests", _ROOT / "benchmarks")
+_KV_TESTS: Final = (_ROOT / "tests/unit/kv", _ROOT / "tests/unit/addons/durable_actors")
 _MARKER: Final = re.compile(rf"\bmark\.({'|'.join(TIERS + LANES)})\b")
 _MARKERS_OF_MODULE: Final = re.compile(r"^pytestmark = (?:\[\n(?:.*\n)*?\]|.*)", re.MULTILINE)
 
@@ -41,7 +42,7 @@ def place_of(path: Path, markers: Collection[str]) -> Place:
     for lane in ("cluster", "cpu_only"):
         if lane in markers:
             return Place(tier, lane)
-    return Place(tier, "kv" if path.is_relative_to(_KV_TESTS) else "main")
+    return Place(tier, "kv" if any(map(path.is_relative_to, _KV_TESTS)) else "main")
 
 
 @cache
@@ -82,7 +83,7 @@ def _selected_places(config: pytest.Config) -> set[Place] | None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    if not collection_path.is_relative_to(_TESTS):  # such as build/, which holds the tests of installed packages
+    if not any(map(collection_path.is_relative_to, _TESTS)):  # such as build/, with the tests of installed packages
         return None
     selected = _selected_places(config)
     if selected is not None and (collection_path.is_dir() or collection_path.match("test_*.py")):

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from raft_actors.network.actors import runtime_context
+from tests.support.kv.watched import WatchedServers
 
 
 @pytest.fixture(autouse=True)
@@ -15,3 +16,9 @@ def _forget_the_runtime_context() -> Iterator[None]:
     runtime_context.cache_clear()
     yield
     runtime_context.cache_clear()
+
+
+@pytest.fixture
+def servers() -> WatchedServers:
+    """The in-memory servers. A test can hold back calls (`holding`) or stop answering (`answering`)."""
+    return WatchedServers()

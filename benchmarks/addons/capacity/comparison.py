@@ -9,10 +9,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from tests.benchmarks.against import BASE, commit_of, compared_trees
-from tests.benchmarks.capacity.sessions import Conversation, describe, load_conversations
-from tests.benchmarks.shapes.side import Turn
-from tests.benchmarks.shapes.turns import (
+from benchmarks.addons.capacity.sessions import Conversation, describe, load_conversations
+from benchmarks.shapes.side import Turn
+from benchmarks.shapes.turns import (
     Results,
     Run,
     SideProcess,
@@ -22,6 +21,7 @@ from tests.benchmarks.shapes.turns import (
     running_side,
     until_a_failure,
 )
+from tests.support.checkouts import BASE, commit_of, compared_trees
 
 SIDE: Final = (sys.executable, "-m", f"{__package__}.side")
 

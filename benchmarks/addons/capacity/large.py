@@ -29,13 +29,7 @@ from typing import Final, NamedTuple
 import psutil
 import ray
 
-from raft_actors import MemberStatus, kv
-from raft_actors.addons.durable_actors.layout import MANIFESTS, MESSAGES
-from raft_actors.addons.durable_actors.messages.stored import StoredMessage, timer_key
-from raft_actors.addons.durable_actors.store import read_at_one_moment, unreserved
-from raft_actors.kv.cli.demo_setup import StatusPoller, fresh_directory, ray_running
-from raft_actors.kv.testing import ManualClock, memory_store
-from tests.benchmarks.capacity.programs import (
+from benchmarks.addons.capacity.programs import (
     COLLECTION,
     DAY_S,
     PREFIX,
@@ -46,13 +40,19 @@ from tests.benchmarks.capacity.programs import (
     request_id,
     user_id,
 )
-from tests.benchmarks.capacity.sessions import describe, load_conversations
-from tests.benchmarks.capacity.tables import GIB, step_rows
-from tests.benchmarks.load import Paced
-from tests.benchmarks.shapes.side import Turn
-from tests.benchmarks.shapes.turns import REPOSITORY, Run, Size, conditions
-from tests.benchmarks.stores import wait_until_whole
+from benchmarks.addons.capacity.sessions import describe, load_conversations
+from benchmarks.addons.capacity.tables import GIB, step_rows
+from benchmarks.shapes.side import Turn
+from benchmarks.shapes.turns import REPOSITORY, Run, Size, conditions
+from raft_actors import MemberStatus, kv
+from raft_actors.addons.durable_actors.layout import MANIFESTS, MESSAGES
+from raft_actors.addons.durable_actors.messages.stored import StoredMessage, timer_key
+from raft_actors.addons.durable_actors.store import read_at_one_moment, unreserved
+from raft_actors.kv.cli.demo_setup import StatusPoller, fresh_directory, ray_running
+from raft_actors.kv.testing import ManualClock, memory_store
 from tests.support.kv.waiters import until
+from tests.support.measuring.load import Paced
+from tests.support.measuring.stores import wait_until_whole
 
 EXAMPLES: Final = REPOSITORY / "docs" / "examples"
 BATCH_BYTES: Final = 1_000_000

@@ -17,8 +17,8 @@ from typing import Any, Final
 from pydantic_ai import Agent, Tool
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
+from benchmarks.addons.capacity.sessions import Conversation, Message
 from raft_actors import kv
-from tests.benchmarks.capacity.sessions import Conversation, Message
 
 STORE: Final = "chat"
 COLLECTION: Final = "sessions"

@@ -20,20 +20,22 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final, NoReturn
 
+from benchmarks.addons.capacity.programs import DAY_S, PREFIX, STORE, Dicts, InKvList, InList, Service, user_id
+from benchmarks.addons.capacity.sessions import Conversation
+from benchmarks.addons.capacity.tables import HISTORY_TURNS, LIMITS_DIVISOR, TIMER_COUNT, TOKEN_COUNT
+from benchmarks.addons.reserved import unreserved
+from benchmarks.moved import product_module
+from benchmarks.shapes.side import FILL_KEYS, START_TIMEOUT_S, Turn
 from raft_actors import kv
-from raft_actors.addons.durable_actors.layout import messages_prefix
-from raft_actors.addons.durable_actors.messages.dispatcher import Dispatcher
-from raft_actors.addons.durable_actors.messages.stored import StoredMessage, timer_key
 from raft_actors.config import MIB, RaftConfig
 from raft_actors.kv.cli.demo_setup import ended_afterwards, ray_running
 from raft_actors.kv.testing import ManualClock, memory_store
-from tests.benchmarks.capacity.programs import DAY_S, PREFIX, STORE, Dicts, InKvList, InList, Service, user_id
-from tests.benchmarks.capacity.sessions import Conversation
-from tests.benchmarks.capacity.tables import HISTORY_TURNS, LIMITS_DIVISOR, TIMER_COUNT, TOKEN_COUNT
-from tests.benchmarks.load import Paced
-from tests.benchmarks.reserved import unreserved
-from tests.benchmarks.shapes.side import FILL_KEYS, START_TIMEOUT_S, Turn
 from tests.support.kv.waiters import until
+from tests.support.measuring.load import Paced
+
+layout = product_module("addons.durable_actors", "layout")
+dispatching = product_module("addons.durable_actors", "messages.dispatcher")
+stored = product_module("addons.durable_actors", "messages.stored")
 
 DATA: Final = Path("data").resolve()
 """A side runs in a temporary folder."""
@@ -97,8 +99,8 @@ class Side:
             _store_timers(self._timers_store)
         gc.collect()
         began_s = time.process_time()
-        dispatcher = Dispatcher(
-            self._timers_store, messages_prefix(PREFIX), InList, _deliver_nothing, _is_of_first_host
+        dispatcher = dispatching.Dispatcher(
+            self._timers_store, layout.messages_prefix(PREFIX), InList, _deliver_nothing, _is_of_first_host
         )
         until(lambda: dispatcher.is_synced, PATIENCE_S, POLL_S)
         used_s = time.process_time() - began_s
@@ -162,8 +164,8 @@ def _store_timers(store: kv.Client) -> None:
     for first in range(0, TIMER_COUNT, FILL_KEYS):
         timers = {}
         for number in range(first, first + FILL_KEYS):
-            message = StoredMessage(now_ms + 1000 * DAY_S + number, "add", bytes(20), None, now_ms)
-            timers[timer_key(PREFIX + user_id(number), "idle")] = message.encode()
+            message = stored.StoredMessage(now_ms + 1000 * DAY_S + number, "add", bytes(20), None, now_ms)
+            timers[stored.timer_key(PREFIX + user_id(number), "idle")] = message.encode()
         unreserved(store).put_many(timers, timeout_s=None)
 
 

@@ -6,10 +6,11 @@ from collections.abc import Sequence
 from statistics import median
 from typing import Final, NamedTuple
 
-from tests.benchmarks.against import BASE, HERE, reached
-from tests.benchmarks.figures import median_ratio, short
-from tests.benchmarks.shapes.side import Turn
-from tests.benchmarks.shapes.turns import Results
+from benchmarks.against import reached
+from benchmarks.shapes.side import Turn
+from benchmarks.shapes.turns import Results
+from tests.support.checkouts import BASE, HERE
+from tests.support.measuring.figures import median_ratio, short
 
 GIB: Final = 2**30
 TOKEN_COUNT: Final = 100

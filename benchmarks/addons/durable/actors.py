@@ -14,11 +14,8 @@ from unittest import mock
 
 import ray
 
-from raft_actors import kv
-from raft_actors.kv.protocol import commands
-from raft_actors.kv.testing import memory_store
-from tests.benchmarks.durable.subjects import Checkpoints
-from tests.benchmarks.durable.table import (
+from benchmarks.addons.durable.subjects import Checkpoints
+from benchmarks.addons.durable.table import (
     ONE_MEMBER,
     ONE_MEMBER_STORE,
     SENT_AT_ONCE,
@@ -27,6 +24,9 @@ from tests.benchmarks.durable.table import (
     DurableShape,
     Work,
 )
+from raft_actors import kv
+from raft_actors.kv.protocol import commands
+from raft_actors.kv.testing import memory_store
 
 DURABLE: Final = "durable"
 EVERY_CALL: Final = "checkpoint after each call"

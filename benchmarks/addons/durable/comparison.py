@@ -6,15 +6,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import median
 from typing import Final
 
-from tests.benchmarks.against import HERE, reached
-from tests.benchmarks.durable.actors import DURABLE, EVERY_CALL, EVERY_SECOND
-from tests.benchmarks.durable.lists import LIST_SHAPES, measure_list
-from tests.benchmarks.durable.subjects import CHECKPOINT_EVERY_S
-from tests.benchmarks.durable.table import DURABLE_SHAPES, NOT_SAVED, WRITE_BEHIND, DurableShape, Goal
-from tests.benchmarks.figures import short
-from tests.benchmarks.shapes.side import Turn
-from tests.benchmarks.shapes.table import NO_WORSE
-from tests.benchmarks.shapes.turns import Contender, Results, SideProcess, Size, alternate, call_each
+from benchmarks.addons.durable.actors import DURABLE, EVERY_CALL, EVERY_SECOND
+from benchmarks.addons.durable.lists import LIST_SHAPES, measure_list
+from benchmarks.addons.durable.subjects import CHECKPOINT_EVERY_S
+from benchmarks.addons.durable.table import DURABLE_SHAPES, NOT_SAVED, WRITE_BEHIND, DurableShape, Goal
+from benchmarks.against import reached
+from benchmarks.shapes.side import Turn
+from benchmarks.shapes.table import NO_WORSE
+from benchmarks.shapes.turns import Contender, Results, SideProcess, Size, alternate, call_each
+from tests.support.checkouts import HERE
+from tests.support.measuring.figures import short
 
 GOALS: Final = {name: shape.goal for name, shape in (LIST_SHAPES | DURABLE_SHAPES).items()}
 """Every shape, in the order of a run, with its goal or None."""

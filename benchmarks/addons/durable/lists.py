@@ -13,12 +13,12 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from benchmarks.addons.durable.actors import DURABLE
+from benchmarks.addons.durable.table import Goal
+from benchmarks.shapes.side import Turn
+from benchmarks.shapes.turns import Size, in_turn
 from raft_actors import kv
 from raft_actors.kv.testing import memory_store
-from tests.benchmarks.durable.actors import DURABLE
-from tests.benchmarks.durable.table import Goal
-from tests.benchmarks.shapes.side import Turn
-from tests.benchmarks.shapes.turns import Size, in_turn
 
 CALLS_MIN: Final = 3
 """The fewest calls of a turn."""

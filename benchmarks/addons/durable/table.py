@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import KW_ONLY, dataclass
 from typing import Final, Literal, TypeAlias
 
-from tests.benchmarks.durable import subjects
+from benchmarks.addons.durable import subjects
 
 NOT_SAVED: Final = "plain actor"
 WRITE_BEHIND_S: Final = 0.05

@@ -10,9 +10,8 @@ from itertools import groupby
 from statistics import median
 from typing import Final, NamedTuple
 
-from tests.benchmarks.against import BASE, HERE, reached, running_sides
-from tests.benchmarks.entities.idle_host import IdleCpu, IdleMemory
-from tests.benchmarks.entities.workloads import (
+from benchmarks.addons.entities.idle_host import IdleCpu, IdleMemory
+from benchmarks.addons.entities.workloads import (
     ACTOR,
     EACH,
     EMPTY,
@@ -38,10 +37,10 @@ from tests.benchmarks.entities.workloads import (
     Sizes,
     Starts,
 )
-from tests.benchmarks.figures import Figure, median_ratio, short
-from tests.benchmarks.shapes.side import Turn
-from tests.benchmarks.shapes.table import NO_WORSE, gain
-from tests.benchmarks.shapes.turns import (
+from benchmarks.against import reached, running_sides
+from benchmarks.shapes.side import Turn
+from benchmarks.shapes.table import NO_WORSE, gain
+from benchmarks.shapes.turns import (
     REPOSITORY,
     Contender,
     Results,
@@ -54,6 +53,8 @@ from tests.benchmarks.shapes.turns import (
     running_side,
     until_a_failure,
 )
+from tests.support.checkouts import BASE, HERE
+from tests.support.measuring.figures import Figure, median_ratio, short
 
 RESTATE: Final = "Restate"
 _ON_BOTH_SIDES: Final[dict[str, Callable[[str], object]]] = {

@@ -12,9 +12,9 @@ from typing import Any, Final
 import psutil
 import ray
 
+from benchmarks.addons.entities.workloads import Session
+from benchmarks.shapes.side import Turn, cpu_s
 from raft_actors import kv
-from tests.benchmarks.entities.workloads import Session
-from tests.benchmarks.shapes.side import Turn, cpu_s
 
 IDLE_COUNT: Final = 1900
 MEMORY_COUNT: Final = 2000

@@ -21,9 +21,9 @@ from typing import Final
 
 import uvloop
 
-from tests.benchmarks.durable.rivals.restate_object import HOST, serving
-from tests.benchmarks.entities.workloads import ENTITY_COUNT, OPEN_CALLS, during, timed
-from tests.benchmarks.shapes.side import Turn
+from benchmarks.addons.durable.rivals.restate_object import HOST, serving
+from benchmarks.addons.entities.workloads import ENTITY_COUNT, OPEN_CALLS, during, timed
+from benchmarks.shapes.side import Turn
 
 SIOCSIFFLAGS: Final = 0x8914
 IFF_UP: Final = 1

@@ -19,11 +19,11 @@ from typing import Any, Final
 import psutil
 import ray
 
+from benchmarks.addons.durable.subjects import Counter
+from benchmarks.addons.reserved import unreserved
+from benchmarks.shapes.side import FILL_KEYS, Turn, cpu_s, wait_until_calm
 from raft_actors import kv
 from raft_actors.kv.testing import ManualClock, memory_store
-from tests.benchmarks.durable.subjects import Counter
-from tests.benchmarks.reserved import unreserved
-from tests.benchmarks.shapes.side import FILL_KEYS, Turn, cpu_s, wait_until_calm
 
 ENTITY: Final = "entity"
 ACTOR: Final = "durable actor"

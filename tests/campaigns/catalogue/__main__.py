@@ -7,8 +7,8 @@ import sys
 from functools import partial
 from typing import Final
 
-from tests.campaigns import Campaign, Options
 from tests.campaigns.catalogue.campaign import BATCH_DEADLINE_S, batches, run_batch, tests
+from tests.support.campaigns import Campaign, Options
 
 MARKED: Final = {"all": "cluster", "real-time": "cluster and (real_time or not catalogue)"}
 """What `--rows` means, as pytest's markers say it."""
@@ -34,7 +34,13 @@ def main() -> int:
             noun="tests",
             parameters={"rows": parsed.rows},
             unit_deadline_s=BATCH_DEADLINE_S,
-            code=("raft_actors", "kv", "tests/campaigns/catalogue", "tests/integration/cluster"),
+            code=(
+                "raft_actors",
+                "kv",
+                "tests/campaigns/catalogue",
+                "tests/support/catalogue",
+                "tests/integration/cluster",
+            ),
             options=Options.of(parsed),
         )
         .run()

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree
 
-from tests.campaigns import Finding, UnitResult
-from tests.campaigns.outcome import ROOT
+from tests.support.campaigns import Finding, UnitResult
+from tests.support.campaigns.outcome import ROOT
 
 MODULES: Final = (
     "tests/integration/cluster/test_catalogue.py",

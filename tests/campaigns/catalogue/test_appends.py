@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.campaigns.catalogue.appends import Write, WriteOutcome, append_faults
+from tests.support.catalogue.appends import Write, WriteOutcome, append_faults
 
 
 def write(token: str, outcome: WriteOutcome = "ok", *, key: str = "k", client: int = 0) -> Write:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raft_actors.server.machine import create_machine
-from tests.campaigns.catalogue.ledger import Ledger, read_commands
+from tests.support.catalogue.ledger import Ledger, read_commands
 
 
 def ledger(*indexes: int) -> Ledger:

@@ -14,10 +14,10 @@ from typing import Final
 
 import pandas as pd
 
-from tests.campaigns import Campaign, Options, UnitResult
 from tests.campaigns.chaos.disturbance import Begun, name_of
-from tests.campaigns.results import replace_rows
-from tests.campaigns.state import RunState
+from tests.support.campaigns import Campaign, Options, UnitResult
+from tests.support.campaigns.results import replace_rows
+from tests.support.campaigns.state import RunState
 
 SEGMENT_MINUTES: Final = 5.0
 EFFECTS_PER_HOUR: Final = 5

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import IO, Final, Self
 
-from tests.campaigns.outcome import ROOT
+from tests.support.campaigns.outcome import ROOT
 
 END_S: Final = 60.0
 

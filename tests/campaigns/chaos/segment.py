@@ -14,7 +14,6 @@ from typing import Final
 
 from raft_actors import RaftConfig, faults, kv
 from raft_actors.protocol.slices import INLINE_BYTES_MAX
-from tests.campaigns import Finding, UnitResult
 from tests.campaigns.chaos.disturbance import Disturbance
 from tests.campaigns.chaos.driver import BALLAST
 from tests.campaigns.chaos.drivers import Driver
@@ -22,6 +21,7 @@ from tests.campaigns.chaos.kinds import KINDS
 from tests.campaigns.chaos.members import rack_of
 from tests.campaigns.chaos.scene import Scene
 from tests.campaigns.chaos.verdict import Found, Row, check_final_state, check_history, wait_until
+from tests.support.campaigns import Finding, UnitResult
 from tests.support.cluster.three_nodes import RACKS, Nodes
 from tests.support.cluster.world import checks_every_event, eventually
 

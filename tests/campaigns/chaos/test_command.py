@@ -7,9 +7,9 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from tests.campaigns import UnitResult
 from tests.campaigns.chaos.command import segments_of, why_void
-from tests.campaigns.state import RunState
+from tests.support.campaigns import UnitResult
+from tests.support.campaigns.state import RunState
 
 
 def run_of(started: str, *answered: int) -> RunState:

@@ -14,9 +14,9 @@ import sys
 from functools import partial
 from typing import Any, Final
 
-from tests.campaigns import Campaign, Options
 from tests.campaigns.churn.losses import DEFAULT_KINDS, DRAINS, KILLS, TARGETS
 from tests.campaigns.churn.play import run_unit
+from tests.support.campaigns import Campaign, Options
 from tests.support.cluster.isolated_cluster import why_impossible
 
 AROUND_S: Final = 3600.0

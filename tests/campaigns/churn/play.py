@@ -23,7 +23,7 @@ from tests.campaigns.churn.load import Load
 from tests.campaigns.churn.losses import DRAINS, KILLS, Loss, Losses, schedule
 from tests.campaigns.churn.usage import Sample, growth, measure, trends
 from tests.campaigns.churn.verdict import Record, findings, longest_pause_s
-from tests.campaigns.outcome import Finding, UnitResult
+from tests.support.campaigns.outcome import Finding, UnitResult
 from tests.support.cluster.isolated_cluster import Cluster, NodeType, run_isolated
 from tests.support.cluster.machines import HEAD
 from tests.support.cluster.world import PATIENCE_S, eventually

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 from typing import Final, NamedTuple
 
-from tests.campaigns.outcome import Finding
+from tests.support.campaigns.outcome import Finding
 from tests.support.cluster.isolated_cluster import Cluster
 from tests.support.cluster.machines import HEAD
 

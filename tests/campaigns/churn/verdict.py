@@ -12,7 +12,7 @@ from raft_actors.analysis import Call, Judgement, Outcome
 from raft_actors.analysis.checker.by_version import judge_by_version
 from raft_actors.analysis.checker.search import judge
 from raft_actors.cluster.caller.membership import MemberRow
-from tests.campaigns.outcome import Finding
+from tests.support.campaigns.outcome import Finding
 
 MEMBERS: Final = 3
 SEARCH_S: Final = 60.0

@@ -10,9 +10,9 @@ import argparse
 import sys
 from typing import Final
 
-from tests.campaigns import Options, run_cases
 from tests.campaigns.full_disks.cases import CASES, run_case
 from tests.campaigns.power_cuts.disk import obstacle
+from tests.support.campaigns import Options, run_cases
 
 DEADLINE_S: Final = 1800.0
 

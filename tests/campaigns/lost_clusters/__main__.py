@@ -9,8 +9,8 @@ import argparse
 import sys
 from functools import partial
 
-from tests.campaigns import Campaign, Options
 from tests.campaigns.lost_clusters.rounds import START_S_MAX, lose_clusters
+from tests.support.campaigns import Campaign, Options
 
 
 def main() -> int:

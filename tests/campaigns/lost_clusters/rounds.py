@@ -17,9 +17,9 @@ from typing import Any, Final
 
 import psutil
 
-from tests.campaigns import Finding, UnitResult
 from tests.campaigns.lost_clusters import writer
 from tests.campaigns.lost_clusters.history import History
+from tests.support.campaigns import Finding, UnitResult
 
 START_S_MAX: Final = 300.0
 LOAD_S: Final = 2.0, 10.0

@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 import sys
 
-from tests.campaigns import Options
 from tests.campaigns.mutants.mutant import all_mutants, select
 from tests.campaigns.mutants.runner import run_all
+from tests.support.campaigns import Options
 
 
 def main() -> int:

@@ -27,7 +27,7 @@ _WORDS: Final = ("Class", "Broken", "In", "Catcher", "Note")
 _CLASS: Final = re.compile(r"([A-G]|schedule )(\d{1,2})|own")
 _CATCHER: Final = re.compile(
     r"sim|storage (crashes|damage|io-errors|fuzz)|archives \w+"
-    r"|pytest tests/(simulation|campaigns|unit/kv/durable_actors|unit/analysis|unit/archive/member)/\S+"
+    r"|pytest tests/(simulation|campaigns|unit/addons/durable_actors|unit/analysis|unit/archive/member)/\S+"
 )
 _FILE: Final = re.compile(r"^--- a/(\S+)", re.MULTILINE)
 

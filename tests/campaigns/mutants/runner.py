@@ -18,10 +18,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from tests.campaigns import Campaign, Finding, Options, Report, UnitResult
 from tests.campaigns.mutants.catchers import CatcherBroken, Verdict, catch, catch_again, passes
 from tests.campaigns.mutants.mutant import Mutant, all_mutants
 from tests.campaigns.mutants.scratch import ROOT, PatchRejected, apply, scratch_copy
+from tests.support.campaigns import Campaign, Finding, Options, Report, UnitResult
 
 CODE: Final = ("raft_actors", "kv", "analysis", "tests")
 PRINTED_COLUMNS: Final = ("mutant", "class", "catcher", "caught_by", "seconds")

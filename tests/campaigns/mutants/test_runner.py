@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns import UnitResult
 from tests.campaigns.mutants import runner
 from tests.campaigns.mutants.mutant import read_mutant
+from tests.support.campaigns import UnitResult
 
 pytestmark = [
     pytest.mark.long,

@@ -8,12 +8,12 @@ from typing import Final
 
 import pandas as pd
 
-from tests.campaigns import Options, run_cases
 from tests.campaigns.chaos.command import add_options, play
 from tests.campaigns.netns.head import LOSSES, lose_head
 from tests.campaigns.netns.kinds import KINDS
 from tests.campaigns.netns.network import missing
 from tests.campaigns.netns.segment import AFTERWARDS_S, on_hosts, run_segment
+from tests.support.campaigns import Options, run_cases
 
 MINUTES: Final = 20.0
 HEAD_DEADLINE_S: Final = 1800.0

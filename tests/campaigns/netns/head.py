@@ -22,7 +22,7 @@ import psutil
 from tests.campaigns.netns.head_user import ANSWER, acknowledged
 from tests.campaigns.netns.network import Network
 from tests.campaigns.netns.rays import ENVIRONMENT, Rays
-from tests.campaigns.outcome import ROOT
+from tests.support.campaigns.outcome import ROOT
 from tests.support.cluster.without_head import LATE_S, NAME, complaints
 
 SETTINGS: Final = {

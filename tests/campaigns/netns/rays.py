@@ -12,7 +12,7 @@ from typing import Final, Self
 
 from raft_actors.peer.engine import CHECK_VARIABLE
 from tests.campaigns.netns.network import Network
-from tests.campaigns.outcome import ROOT
+from tests.support.campaigns.outcome import ROOT
 from tests.support.cluster.three_nodes import RACKS
 from tests.support.cluster.world import eventually
 

@@ -13,11 +13,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from tests.campaigns import Finding, UnitResult
 from tests.campaigns.netns.network import Network
 from tests.campaigns.netns.play import RESULT
 from tests.campaigns.netns.rays import ENVIRONMENT, Rays
-from tests.campaigns.outcome import ROOT
+from tests.support.campaigns import Finding, UnitResult
+from tests.support.campaigns.outcome import ROOT
 
 HOSTS: Final = 3
 AFTERWARDS_S: Final = 600.0

@@ -11,9 +11,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from tests.campaigns import Campaign, Options
 from tests.campaigns.power_cuts.disk import obstacle
 from tests.campaigns.power_cuts.image import MUST_BE_SEEN, run_image
+from tests.support.campaigns import Campaign, Options
 
 CUTS_PER_IMAGE: Final = 25
 """Then a new file system is made, of another kind."""

@@ -27,7 +27,7 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Final, Self
 
-from tests.campaigns.outcome import ROOT
+from tests.support.campaigns.outcome import ROOT
 
 _SIZE_BYTES: Final = 64 << 20
 """Sparse, in memory. The workload of an image writes far less."""

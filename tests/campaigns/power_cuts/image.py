@@ -14,12 +14,12 @@ from enum import Enum
 from pathlib import Path
 from typing import Final
 
-from tests.campaigns import Finding, UnitResult
-from tests.campaigns.outcome import ROOT
 from tests.campaigns.power_cuts.child import Child, Closed, Done, Failed, Message, Opened, Orders, Ready, Rejected
 from tests.campaigns.power_cuts.disk import BadFileSystem, Cut, CutDisk, Make
 from tests.campaigns.power_cuts.oracle import BrokenPromise, Oracle
 from tests.campaigns.power_cuts.planted import PRODUCT
+from tests.support.campaigns import Finding, UnitResult
+from tests.support.campaigns.outcome import ROOT
 
 EVIDENCE: Final = ROOT / "build" / "campaigns"
 """Where the data directory of a finding is copied to."""

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns import Campaign, Options, Report
-from tests.campaigns.outcome import ROOT
 from tests.campaigns.power_cuts import disk
 from tests.campaigns.power_cuts.image import run_image
 from tests.campaigns.power_cuts.planted import OPENERS, PRODUCT
+from tests.support.campaigns import Campaign, Options, Report
+from tests.support.campaigns.outcome import ROOT
 
 pytestmark = pytest.mark.long
 

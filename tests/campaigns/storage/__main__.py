@@ -15,8 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from tests.campaigns import Campaign, Options, Report
 from tests.campaigns.storage.kinds import KINDS, run_unit
+from tests.support.campaigns import Campaign, Options, Report
 
 UNIT_DEADLINE_S: Final = 300
 """A unit takes some seconds; a machine may be busy."""

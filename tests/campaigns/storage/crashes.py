@@ -15,11 +15,7 @@ from functools import partial
 from typing import Final
 
 from raft_actors.errors import RaftActorsError
-from tests.campaigns import Finding, UnitResult
-from tests.campaigns.storage.found import Found, expect, trace
-from tests.campaigns.storage.memory import measured
-from tests.campaigns.storage.oracle import Oracle
-from tests.campaigns.storage.workload import Player, draw, draw_group, open_storage, step_text, write
+from tests.support.campaigns import Finding, UnitResult
 from tests.support.storage.faulty_files import (
     SECTOR_BYTES,
     Change,
@@ -31,7 +27,11 @@ from tests.support.storage.faulty_files import (
     only_sizes,
     some,
 )
+from tests.support.storage.found import Found, expect, trace
 from tests.support.storage.logs import read_snapshot
+from tests.support.storage.memory import measured
+from tests.support.storage.oracle import Oracle
+from tests.support.storage.workload import Player, draw, draw_group, open_storage, step_text, write
 
 IMAGES_PER_UNIT: Final = 2_000
 """A unit takes one workload after the other until it has opened so many."""

@@ -27,14 +27,14 @@ from typing import Final, TypeAlias
 from raft_actors.errors import LogDamaged
 from raft_actors.storage.directory import IDENTITY, LOCK, SNAPSHOT_SUFFIX
 from raft_actors.storage.records import decode_segment_header, read_frame
-from tests.campaigns import Finding, UnitResult
 from tests.campaigns.storage.directories import SEGMENT_BYTES_MAX, Form, Log, log_names, make, snapshot_files
-from tests.campaigns.storage.found import Found, expect, trace
-from tests.campaigns.storage.memory import measured, tracing
-from tests.campaigns.storage.oracle import Model
-from tests.campaigns.storage.workload import open_storage
+from tests.support.campaigns import Finding, UnitResult
 from tests.support.storage.faulty_files import SECTOR_BYTES, FaultyFiles
+from tests.support.storage.found import Found, expect, trace
 from tests.support.storage.logs import read_snapshot
+from tests.support.storage.memory import measured, tracing
+from tests.support.storage.oracle import Model
+from tests.support.storage.workload import open_storage
 
 UNITS_PER_LOG: Final = 211
 """The cases of one log go round these units one by one: a prime number, so that each unit has some of every

@@ -10,8 +10,8 @@ from raft_actors.archive import formats
 from raft_actors.archive.layout import Generation, HeartbeatName, RevisionName, parse
 from raft_actors.config import ArchiveSettings
 from raft_actors.errors import ArchiveTooNew, ArchiveTooOld
-from tests.campaigns.storage.target import Decoder
 from tests.support.archive.samples import SAMPLES, resealed
+from tests.support.storage.target import Decoder
 
 _DECODE: Final[dict[str, Callable[..., object]]] = {
     "claim": formats.decode_owner,

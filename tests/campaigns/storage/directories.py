@@ -15,10 +15,10 @@ from raft_actors.core.types import EntryId
 from raft_actors.storage.directory import SEGMENT_SUFFIX, SNAPSHOT_SUFFIX
 from raft_actors.storage.records import MARK_PREFIXES, read_mark
 from raft_actors.storage.wal import FileStorage
-from tests.campaigns.storage.oracle import Model
-from tests.campaigns.storage.workload import draw_group, open_storage
 from tests.support.storage.faulty_files import FaultyFiles
 from tests.support.storage.logs import GENESIS, meta, take_snapshot
+from tests.support.storage.oracle import Model
+from tests.support.storage.workload import draw_group, open_storage
 
 LOG_BYTES: Final = 16 * 1024
 SEGMENT_BYTES_MAX: Final = 6 * 1024

@@ -20,12 +20,12 @@ from raft_actors.core.effects import HardState
 from raft_actors.core.types import Term
 from raft_actors.errors import RaftActorsError, SnapshotFailed, StorageFailed
 from raft_actors.storage.wal import FileStorage
-from tests.campaigns import Finding, UnitResult
-from tests.campaigns.storage.found import Found, expect, trace
-from tests.campaigns.storage.oracle import Oracle
-from tests.campaigns.storage.workload import Compact, Player, draw, draw_group, open_storage, step_text, write
+from tests.support.campaigns import Finding, UnitResult
 from tests.support.storage.faulty_files import FaultyFiles, everything, nothing, some
+from tests.support.storage.found import Found, expect, trace
 from tests.support.storage.logs import GENESIS
+from tests.support.storage.oracle import Oracle
+from tests.support.storage.workload import Compact, Player, draw, draw_group, open_storage, step_text, write
 
 STEP_COUNT: Final = 12
 

@@ -14,12 +14,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from tests.campaigns import Finding, UnitResult
 from tests.campaigns.storage.decoders import DECODERS
-from tests.campaigns.storage.found import Found, expect, trace
-from tests.campaigns.storage.memory import measured, tracing
-from tests.campaigns.storage.target import Decoder
 from tests.support import error_cases
+from tests.support.campaigns import Finding, UnitResult
+from tests.support.storage.found import Found, expect, trace
+from tests.support.storage.memory import measured, tracing
+from tests.support.storage.target import Decoder
 
 INPUTS_PER_UNIT: Final = 2_000
 """The inputs for all decoders together, which take about a second."""

@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from tests.campaigns import UnitResult
 from tests.campaigns.storage import crashes, damage, failures, lost_files
-from tests.campaigns.storage.memory import limit_address_space
+from tests.support.campaigns import UnitResult
+from tests.support.storage.memory import limit_address_space
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -33,10 +33,10 @@ from raft_actors.storage import lost_files
 from raft_actors.storage.files import Files
 from raft_actors.storage.lost_files import Loss
 from raft_actors.storage.wal import FileStorage
-from tests.campaigns import Finding, UnitResult
-from tests.campaigns.storage.found import Found, expect
-from tests.simulation.rig.disks import GROUP, directory_id
+from tests.support.campaigns import Finding, UnitResult
 from tests.support.peer.running import LONG_S, Application, wait_for
+from tests.support.storage.disks import GROUP, directory_id
+from tests.support.storage.found import Found, expect
 from tests.unit.peer.node import ATTACH, ONE, QUICK, Node, genesis, runtime_of, state_of
 
 STEPS_PER_UNIT: Final = 150

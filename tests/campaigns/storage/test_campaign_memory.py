@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
-from tests.campaigns.outcome import ROOT
-from tests.campaigns.storage.found import Found
-from tests.campaigns.storage.memory import measured, tracing
+from tests.support.campaigns.outcome import ROOT
+from tests.support.storage.found import Found
+from tests.support.storage.memory import measured, tracing
 
 MIB = 1 << 20
 
@@ -29,7 +29,7 @@ class TestMemory:
 
     def test_an_allocation_beyond_the_address_space_limit_fails(self) -> None:
         script = (
-            "from tests.campaigns.storage.memory import *\n"
+            "from tests.support.storage.memory import *\n"
             "limit_address_space()\n"
             "limit_address_space()\n"
             "try:\n    bytearray(ADDRESS_SPACE_BYTES + 2**23)\n"  # the process may have freed a few pages meanwhile

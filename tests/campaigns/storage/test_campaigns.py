@@ -24,14 +24,14 @@ from raft_actors.storage import directory, records, recovery, snapshots, wal
 from raft_actors.storage.files import Files
 from raft_actors.storage.records import RecordFrame
 from raft_actors.storage.wal import FileStorage
-from tests.campaigns import UnitResult
 from tests.campaigns.mutants.scratch import UNFINISHED_BYTECODE
-from tests.campaigns.outcome import ROOT
 from tests.campaigns.storage import crashes, damage, directories, failures, fuzz, lost_files
-from tests.campaigns.storage.found import Found
-from tests.campaigns.storage.memory import measured
-from tests.campaigns.storage.target import Decoder
+from tests.support.campaigns import UnitResult
+from tests.support.campaigns.outcome import ROOT
 from tests.support.storage.faulty_files import FaultyFiles
+from tests.support.storage.found import Found
+from tests.support.storage.memory import measured
+from tests.support.storage.target import Decoder
 
 MIB = 1 << 20
 

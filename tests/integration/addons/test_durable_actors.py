@@ -1,6 +1,6 @@
 """Tests the behaviour of `@kv.durable` that needs real Ray: actor names, retried calls, restarts and handles.
 
-The tests without Ray are in tests/unit/kv/durable_actors.
+The tests without Ray are in tests/unit/addons/durable_actors.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from raft_actors.addons.durable_actors.process import ray_process
 from raft_actors.archive.folder import TEMPORARY
 from raft_actors.cluster import start_reports
 from raft_actors.kv.cli import doctor
+from tests.support.addons import durable_errors
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
-from tests.support.kv import durable_errors
 
 pytestmark = pytest.mark.cluster
 

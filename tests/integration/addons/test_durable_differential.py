@@ -17,9 +17,9 @@ from ray.exceptions import RayTaskError
 
 from raft_actors import kv
 from raft_actors.kv.calls import Calls
+from tests.support.addons.differential.oracle import Call, Epoch, check, raised, returned
+from tests.support.addons.differential.subjects import SUBJECTS
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
-from tests.support.kv.differential.oracle import Call, Epoch, check, raised, returned
-from tests.support.kv.differential.subjects import SUBJECTS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
 

@@ -16,9 +16,9 @@ from ray.dag import InputNode
 
 from raft_actors import kv
 from raft_actors.addons.durable_actors.calls import watchdog
+from tests.support.addons import advised
+from tests.support.addons.advised import block_until, is_reached
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, has_ended, shutting_down
-from tests.support.kv import advised
-from tests.support.kv.advised import block_until, is_reached
 
 pytestmark = pytest.mark.cluster
 

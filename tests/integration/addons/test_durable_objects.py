@@ -1,6 +1,6 @@
 """Durable actors with children, threads, metrics, `ObjectRef`s and handles, on real Ray and across a SIGKILL.
 
-The cases that need no Ray are in tests/unit/kv/durable_actors/test_process_objects.py.
+The cases that need no Ray are in tests/unit/addons/durable_actors/test_process_objects.py.
 """
 
 from __future__ import annotations

@@ -18,9 +18,9 @@ import ray
 from raft_actors import kv
 from raft_actors.backends import CRASH_TEST_PREFIX
 from raft_actors.network.actors import actor_names
+from tests.support.addons import crash_subjects as subjects
+from tests.support.addons.crash_subjects import three_steps
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually
-from tests.support.kv import crash_subjects as subjects
-from tests.support.kv.crash_subjects import three_steps
 from tests.support.repository.blocks import DURABLE_PAGE, blocks, each_block
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]

@@ -19,8 +19,8 @@ from ray.exceptions import RayTaskError
 
 from raft_actors import kv
 from raft_actors.addons.durable_actors.survival import assertion, runs
+from tests.support.addons.differential.subjects import SUBJECTS
 from tests.support.cluster.world import FAST, PATIENCE_S
-from tests.support.kv.differential.subjects import SUBJECTS
 
 pytestmark = [
     pytest.mark.cluster,

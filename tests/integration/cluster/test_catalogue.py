@@ -11,9 +11,9 @@ from contextlib import closing
 
 import pytest
 
-from tests.campaigns.catalogue.all_rows import ALL_ROWS
-from tests.campaigns.catalogue.ray_lab import RayLabs
-from tests.campaigns.catalogue.row import Row
+from tests.support.catalogue.all_rows import ALL_ROWS
+from tests.support.catalogue.ray_lab import RayLabs
+from tests.support.catalogue.row import Row
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
 

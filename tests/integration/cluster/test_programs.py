@@ -1,7 +1,7 @@
 """The complete programs of the manual survive the death of an actor, of their driver, and of their cluster.
 
 Each ends like an uninterrupted run, skips its finished work, and prints what is expected. The two programs that need
-Ray Data or Serve are in tests/integration/libraries/test_programs.py.
+Ray Data or Serve are in tests/integration/addons/libraries/test_programs.py.
 """
 
 from __future__ import annotations

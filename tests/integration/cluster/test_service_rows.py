@@ -16,11 +16,11 @@ import pytest
 
 from raft_actors import faults, kv
 from raft_actors.storage.directory import SNAPSHOT_SUFFIX
-from tests.campaigns.catalogue.lab import COMMIT_S
-from tests.campaigns.catalogue.row import config_of
-from tests.campaigns.catalogue.service import OPERATION_S, PROGRESS_S, Service, ServiceClient, ServiceRow
-from tests.campaigns.catalogue.service_rows import SERVICE_ROWS
 from tests.integration.cluster.judging import checking_linearizability
+from tests.support.catalogue.lab import COMMIT_S
+from tests.support.catalogue.row import config_of
+from tests.support.catalogue.service import OPERATION_S, PROGRESS_S, Service, ServiceClient, ServiceRow
+from tests.support.catalogue.service_rows import SERVICE_ROWS
 from tests.support.cluster.world import Load, eventually, leader_of, row_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]

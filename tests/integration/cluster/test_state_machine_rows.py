@@ -2,7 +2,7 @@
 
 Clients increment a counter during crashes and partitions. Where the lab requires a submit at an isolated leader to
 block, these tests only require that it does not succeed, because our leader reports a lost majority. The tests that
-need no clients are in tests/campaigns/catalogue/rows_state_machine.py.
+need no clients are in tests/support/catalogue/rows_state_machine.py.
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("wheel")
-    ignored = shutil.ignore_patterns(".*", "build", "tests", "docs", "__pycache__", "*.egg-info")
+    ignored = shutil.ignore_patterns(".*", "build", "tests", "benchmarks", "docs", "__pycache__", "*.egg-info")
     sources = shutil.copytree(REPOSITORY, folder / "sources", symlinks=True, ignore=ignored)
     subprocess.run([sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "-w", folder, sources], check=True)
     return next(folder.glob("*.whl"))

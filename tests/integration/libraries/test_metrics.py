@@ -21,7 +21,7 @@ import pytest
 import ray
 
 from raft_actors import kv
-from tests.benchmarks.rivals.interface import free_ports
+from tests.support.bucket_servers import free_ports
 from tests.support.cluster.world import eventually
 
 MONITORING = Path(__file__).parents[3] / "docs" / "monitoring"

@@ -13,10 +13,10 @@ import sys
 from functools import partial
 from typing import Final
 
-from tests.campaigns import Campaign, Options
 from tests.simulation.archives.kinds import KINDS, SEEDED, SEEN_IN_A_CAMPAIGN, last_number, make, run_unit
 from tests.simulation.archives.stepwise import EPISODES
 from tests.simulation.cluster.simulation import WorldFailed
+from tests.support.campaigns import Campaign, Options
 
 SEEDS: Final = 2000
 SEEDS_FOR_ALL: Final = 200

@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from tests.campaigns import Finding, UnitResult
 from tests.simulation.archives.bucket import CallEffect
 from tests.simulation.archives.drains import drain_at_random
 from tests.simulation.archives.random_worlds import act_at_random, world_of
 from tests.simulation.archives.stepwise import CALLS, EPISODES, INTERRUPTIONS, OPTIONS, interrupt_episode
 from tests.simulation.archives.world import Script, World
 from tests.simulation.cluster.simulation import WorldFailed
+from tests.support.campaigns import Finding, UnitResult
 
 RANDOM: Final = "random"
 DRAINS: Final = "drains"

@@ -21,7 +21,7 @@ from tests.simulation.archives.restores import ObservedRestorer, probe_bucket
 from tests.simulation.cluster.ports import CALL_S, Observer
 from tests.simulation.cluster.processes import block_on, current_process, is_in_a_process, sleep
 from tests.simulation.cluster.ray import Actor, Machine
-from tests.simulation.rig.disks import GROUP
+from tests.support.storage.disks import GROUP
 
 if TYPE_CHECKING:
     from tests.simulation.archives.cluster import Cluster

@@ -1,6 +1,6 @@
 """Runs one key-value test of service_rows.py in the simulator.
 
-    python -m tests.campaigns.catalogue.service_world ROW LIMIT SEED
+    python -m tests.simulation.catalogue.service_world ROW LIMIT SEED
 
 The simulator's usual clients work through one round of the row's faults. After the faults heal, each client must make
 progress, and the history must be linearizable.
@@ -20,16 +20,16 @@ from typing import Any, Final
 from raft_actors.analysis.checker.history import Outcome
 from raft_actors.faults.model.plan import Plan
 from raft_actors.simulation.timeline import SECOND_US
-from tests.campaigns.catalogue.lab import COMMIT_S
-from tests.campaigns.catalogue.row import config_of
-from tests.campaigns.catalogue.service import BEGIN_S, DOWN_S, OPERATION_S, PROGRESS_S, SPLIT_S, SPLITS, ServiceRow
-from tests.campaigns.catalogue.service_rows import SERVICE_ROWS
-from tests.campaigns.catalogue.sim_lab import options_of
+from tests.simulation.catalogue.sim_lab import options_of
 from tests.simulation.group.checks import Violation
 from tests.simulation.sim.client import ClientProcess, Wanted
 from tests.simulation.sim.rest import STILL_HAPPENINGS, Rest
 from tests.simulation.sim.traces import KEPT
 from tests.simulation.sim.world import Simulation, WorldFailed
+from tests.support.catalogue.lab import COMMIT_S
+from tests.support.catalogue.row import config_of
+from tests.support.catalogue.service import BEGIN_S, DOWN_S, OPERATION_S, PROGRESS_S, SPLIT_S, SPLITS, ServiceRow
+from tests.support.catalogue.service_rows import SERVICE_ROWS
 
 LIMITS: Final = (1, 1_000, 10_000, None)
 """Bytes of log after which a snapshot is taken: at each write, soon, later, never."""
@@ -66,7 +66,7 @@ class ServiceWorld(Simulation):
     @property
     def again(self) -> str:
         return (
-            f"python -m tests.campaigns.catalogue.service_world {self._row.name} {self._limit or 'never'} {self.seed}"
+            f"python -m tests.simulation.catalogue.service_world {self._row.name} {self._limit or 'never'} {self.seed}"
         )
 
     def operation_ended(
@@ -145,7 +145,7 @@ class ServiceWorld(Simulation):
 def main() -> int:
     """0: nothing was found; 1: something was."""
     parser = argparse.ArgumentParser(
-        prog="python -m tests.campaigns.catalogue.service_world", description=(__doc__ or "").splitlines()[0]
+        prog="python -m tests.simulation.catalogue.service_world", description=(__doc__ or "").splitlines()[0]
     )
     parser.add_argument("row", choices=[row.name for row in SERVICE_ROWS], metavar="ROW")
     parser.add_argument("limit", help="bytes of log after which a snapshot is taken, or never")

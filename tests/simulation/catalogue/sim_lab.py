@@ -1,6 +1,6 @@
 """The `Lab` (lab.py) in the simulator, and a command that replays one row.
 
-    python -m tests.campaigns.catalogue.sim_lab ROW SEED
+    python -m tests.simulation.catalogue.sim_lab ROW SEED
 
 The seed chooses delays that are realistic for one machine or rack. Only the row injects faults, and the simulator's
 checks run after every event. The simulator numbers members from 1, and a lab from 0.
@@ -24,16 +24,16 @@ from raft_actors.protocol import application_messages
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.server.settings import HostLimits, SessionLimits
 from raft_actors.simulation.timeline import SECOND_US
-from tests.campaigns.catalogue.all_rows import row_named
-from tests.campaigns.catalogue.lab import Lab
-from tests.campaigns.catalogue.ledger import Ledger
-from tests.campaigns.catalogue.row import Row
 from tests.simulation.group.checks import Violation
 from tests.simulation.sim.member import FaultyMember
 from tests.simulation.sim.options import RATE_ONE, Options
 from tests.simulation.sim.rest import STILL_HAPPENINGS, Rest
 from tests.simulation.sim.traces import KEPT
 from tests.simulation.sim.world import Simulation, WorldFailed
+from tests.support.catalogue.all_rows import row_named
+from tests.support.catalogue.lab import Lab
+from tests.support.catalogue.ledger import Ledger
+from tests.support.catalogue.row import Row
 
 ROUNDS_SHARE: Final = 8
 """One world plays an eighth of a long row; two hundred of them play 25 times as much of it."""
@@ -104,7 +104,7 @@ class RowWorld(Simulation):
 
     @property
     def again(self) -> str:
-        return f"python -m tests.campaigns.catalogue.sim_lab {self._row.name} {self.seed}"
+        return f"python -m tests.simulation.catalogue.sim_lab {self._row.name} {self.seed}"
 
 
 class SimLab(Lab):
@@ -247,7 +247,7 @@ def play_row(row: Row, seed: int, *, kept: int | None = KEPT) -> SimLab:
 def main() -> int:
     """0: nothing was found; 1: something was."""
     parser = argparse.ArgumentParser(
-        prog="python -m tests.campaigns.catalogue.sim_lab", description=(__doc__ or "").splitlines()[0]
+        prog="python -m tests.simulation.catalogue.sim_lab", description=(__doc__ or "").splitlines()[0]
     )
     parser.add_argument("row")
     parser.add_argument("seed", type=int)

@@ -11,13 +11,13 @@ from typing import Final
 
 import pytest
 
-from tests.campaigns.catalogue.all_rows import ALL_ROWS
-from tests.campaigns.catalogue.row import Row
-from tests.campaigns.catalogue.service import ServiceRow
-from tests.campaigns.catalogue.service_rows import SERVICE_ROWS
-from tests.campaigns.catalogue.service_world import LIMITS, ServiceWorld
-from tests.campaigns.catalogue.sim_lab import play_row
+from tests.simulation.catalogue.service_world import LIMITS, ServiceWorld
+from tests.simulation.catalogue.sim_lab import play_row
 from tests.simulation.sim.collector import each_seed
+from tests.support.catalogue.all_rows import ALL_ROWS
+from tests.support.catalogue.row import Row
+from tests.support.catalogue.service import ServiceRow
+from tests.support.catalogue.service_rows import SERVICE_ROWS
 
 pytestmark = pytest.mark.cpu_only
 

@@ -7,14 +7,15 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.campaigns.catalogue import rows_snapshots, sim_lab
-from tests.campaigns.catalogue.lab import Lab
-from tests.campaigns.catalogue.row import Row
-from tests.campaigns.catalogue.rows_elections import re_election
-from tests.campaigns.catalogue.sim_lab import SimLab, play_row
+from tests.simulation.catalogue import sim_lab
+from tests.simulation.catalogue.sim_lab import SimLab, play_row
 from tests.simulation.group.checks import Violation
 from tests.simulation.sim.watch import Watch
 from tests.simulation.sim.world import WorldFailed
+from tests.support.catalogue import rows_snapshots
+from tests.support.catalogue.lab import Lab
+from tests.support.catalogue.row import Row
+from tests.support.catalogue.rows_elections import re_election
 
 BEATS_S = 0.5
 """Some heartbeats, and no election."""
@@ -48,7 +49,7 @@ class TestSeeds:
         text = str(failed.value)
         assert "seed 11, event" in text
         assert "AssertionError: the row says no" in text
-        assert "again: python -m tests.campaigns.catalogue.sim_lab wrong 11" in text
+        assert "again: python -m tests.simulation.catalogue.sim_lab wrong 11" in text
         assert "last events:" in text
 
     def test_a_rule_that_is_broken_fails_the_row(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,7 +60,7 @@ class TestSeeds:
         with pytest.raises(WorldFailed) as failed:
             play_row(Row(re_election, size=3), 3)
         assert failed.value.rule == "a rule"
-        assert "again: python -m tests.campaigns.catalogue.sim_lab re_election 3" in str(failed.value)
+        assert "again: python -m tests.simulation.catalogue.sim_lab re_election 3" in str(failed.value)
 
     def test_the_command_line_plays_one_row_again(
         self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

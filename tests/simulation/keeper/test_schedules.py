@@ -8,7 +8,7 @@ from raft_actors.cluster import phases
 from raft_actors.cluster.nodes import pin_to_address
 from tests.simulation.cluster.model.group import Group
 from tests.simulation.cluster.model.world import WITH_ARCHIVE, ModelObserver, ModelWorld
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
 
 pytestmark = pytest.mark.cpu_only
 

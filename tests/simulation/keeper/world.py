@@ -28,7 +28,7 @@ from tests.simulation.cluster.ports import CALL_S, SimulatedKeeper
 from tests.simulation.cluster.processes import sleep
 from tests.simulation.cluster.simulation import require
 from tests.simulation.keeper.checks import Checks
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
 
 HEALED_S: Final = 90.0
 """Seconds within which a start must complete once the faults have stopped."""

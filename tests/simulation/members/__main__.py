@@ -6,8 +6,8 @@ import argparse
 import sys
 from functools import partial
 
-from tests.campaigns import Campaign, Options
 from tests.simulation.members.runs import run_unit
+from tests.support.campaigns import Campaign, Options
 
 
 def main() -> int:

@@ -11,7 +11,7 @@ from typing import Final
 
 from raft_actors import Durations, FaultFailed, MembershipError, RaftConfig, Simulation, analysis, kv, simulate
 from raft_actors.analysis.stats.member_changes import slot_changes, with_changes
-from tests.campaigns import Finding, UnitResult
+from tests.support.campaigns import Finding, UnitResult
 
 CHANGES: Final = 4
 """A run requests this many changes, and more until one has changed a slot."""

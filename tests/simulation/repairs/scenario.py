@@ -9,7 +9,7 @@ from raft_actors.cluster.members.placement import ZONE_LABELS
 from raft_actors.cluster.settings.options import StartProgress
 from tests.simulation.cluster.model.world import ModelObserver, ModelWorld
 from tests.simulation.cluster.ray import Machine
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
 
 ZONE = ZONE_LABELS[0]
 BY_ZONE = tuple({ZONE: zone} for zone in "abc")

@@ -29,7 +29,7 @@ from tests.simulation.cluster.ray import Machine
 from tests.simulation.cluster.simulation import require
 from tests.simulation.repairs.checks import Checks
 from tests.simulation.repairs.observer import RepairObserver
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
 
 WHOLE_S = 300.0
 """Seconds within which the group must be whole, once the nodes are quiet and enough machines are free."""

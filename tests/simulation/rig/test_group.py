@@ -8,9 +8,9 @@ import pytest
 
 from raft_actors.core.types import Role
 from raft_actors.protocol.application_messages import NotLeader, ReadAt, Started
-from tests.simulation.rig.disks import Disks, FaultyDisks, MemoryDisks, RealDisks
 from tests.simulation.rig.rig import Group
 from tests.support.server.builders import attempt, done
+from tests.support.storage.disks import Disks, FaultyDisks, MemoryDisks, RealDisks
 
 pytestmark = pytest.mark.cpu_only
 

@@ -19,9 +19,9 @@ from raft_actors.protocol.entries import cluster_id_of
 from raft_actors.protocol.peer_messages import decode_envelope, encode_envelope
 from raft_actors.server.proposals import LEADERSHIP_LOST
 from raft_actors.server.settings import SessionLimits
-from tests.simulation.rig.disks import FaultyDisks, directory_id
 from tests.simulation.rig.rig import Group
 from tests.support.server.builders import attempt, done
+from tests.support.storage.disks import FaultyDisks, directory_id
 from tests.support.storage.faulty_files import Change, some
 
 pytestmark = pytest.mark.cpu_only

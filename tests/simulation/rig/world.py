@@ -26,10 +26,10 @@ from tests.simulation.group.application import SteppedApplication
 from tests.simulation.group.checks import Checks
 from tests.simulation.group.member import Member
 from tests.simulation.group.observer import CheckingObserver
-from tests.simulation.rig.disks import GROUP, Disks, MemoryDisks
 from tests.simulation.rig.link import DirectLink
 from tests.simulation.rig.network import Flight, Network, Part, place
 from tests.support.server.builders import Journal
+from tests.support.storage.disks import GROUP, Disks, MemoryDisks
 from tests.support.storage.faulty_files import MachineStopped
 
 STEP_MS = 10

@@ -13,10 +13,10 @@ from raft_actors.core.effects import ChangeStarted
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.events import AddMember, Change, Promote, RemoveMember, RemoveSlot
 from raft_actors.core.types import EMPTY_SLOT, DirectoryId, MemberId
-from tests.simulation.rig.disks import directory_id
 from tests.simulation.rig.network import named
 from tests.simulation.rig.rig import Group
 from tests.simulation.scenarios.scene import Handler, Scene, each, options_of
+from tests.support.storage.disks import directory_id
 
 
 def _directory(name: str) -> DirectoryId:

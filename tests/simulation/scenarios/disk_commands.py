@@ -8,9 +8,9 @@ from typing import Final
 
 from raft_actors.core.entries import Command, Configuration, Entry, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
-from tests.simulation.rig.disks import FaultyDisks, directory_id
 from tests.simulation.rig.rig import Group
 from tests.simulation.scenarios.scene import Handler, Scene, each, options_of
+from tests.support.storage.disks import FaultyDisks, directory_id
 from tests.support.storage.faulty_files import Change, FaultyFiles, Keep, everything, nothing
 
 

@@ -25,9 +25,9 @@ from raft_actors.storage.log_state import LogState
 from tests.simulation.group.administration import AdministeredPeer
 from tests.simulation.group.application import SteppedApplication
 from tests.simulation.group.member import Member
-from tests.simulation.rig.disks import Disks, FaultyDisks, MemoryDisks
 from tests.simulation.rig.network import Flight
 from tests.simulation.rig.rig import NEVER_MS, Group, Pending
+from tests.support.storage.disks import Disks, FaultyDisks, MemoryDisks
 from tests.support.storage.faulty_files import FaultyFiles
 
 HEARTBEAT_MS = 120

@@ -26,11 +26,11 @@ from functools import partial
 from types import FrameType
 from typing import Final
 
-from tests.campaigns import Campaign, Options
 from tests.simulation.sim.collector import each_world
 from tests.simulation.sim.seeds import run_unit
 from tests.simulation.sim.watch import MUST_BE_SEEN
 from tests.simulation.sim.world import Simulation, WorldFailed
+from tests.support.campaigns import Campaign, Options
 
 EVENTS: Final = 400
 EVENTS_PER_UNIT: Final = 10_000
@@ -43,6 +43,7 @@ CODE: Final = (
     "tests/simulation/group",
     "tests/simulation/sim",
     "tests/simulation/rig",
+    "tests/support/storage/disks.py",
     "tests/support/storage/faulty_files.py",
 )
 SEEDS_FOR_ALL: Final = 20_000

@@ -11,7 +11,7 @@ from typing import Final
 from raft_actors.core.types import MemberId
 from raft_actors.errors import StorageFailed
 from raft_actors.storage.interface import Storage
-from tests.simulation.rig.disks import Disks, FaultyDisks
+from tests.support.storage.disks import Disks, FaultyDisks
 from tests.support.storage.faulty_files import (
     FaultyFiles,
     Keep,

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tests.campaigns import Finding, UnitResult
 from tests.simulation.sim.collector import each_world
 from tests.simulation.sim.world import WorldFailed
+from tests.support.campaigns import Finding, UnitResult
 
 
 def run_unit(unit: int, *, first_seed: int, seeds_per_unit: int, events: int) -> UnitResult:

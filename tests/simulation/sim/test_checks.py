@@ -20,9 +20,7 @@ from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Role, Term
 from raft_actors.storage.log_state import LogState
 from tests.simulation.group.checks import Checks, checks
 from tests.simulation.rig.rig import Group
-from tests.support.core.builders import configuration, log_of
-from tests.support.core.builders import entry as log_entry
-from tests.support.simulation.broken_worlds import (
+from tests.simulation.sim.broken_worlds import (
     D1,
     D2,
     D3,
@@ -33,6 +31,8 @@ from tests.support.simulation.broken_worlds import (
     run_final_checks,
     second_entry,
 )
+from tests.support.core.builders import configuration, log_of
+from tests.support.core.builders import entry as log_entry
 
 pytestmark = pytest.mark.cpu_only
 

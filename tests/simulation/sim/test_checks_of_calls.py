@@ -31,9 +31,9 @@ from raft_actors.protocol.peer_messages import decode_envelope
 from tests.simulation.group.checks import bounds, checks
 from tests.simulation.rig.network import Flight
 from tests.simulation.rig.rig import Group
+from tests.simulation.sim.broken_worlds import breaks, group_at_rest, member, run_checks, second_entry
 from tests.support.core.builders import append, append_reply
 from tests.support.peer.window import open_calls_to
-from tests.support.simulation.broken_worlds import breaks, group_at_rest, member, run_checks, second_entry
 
 pytestmark = pytest.mark.cpu_only
 

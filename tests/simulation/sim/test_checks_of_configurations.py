@@ -16,7 +16,7 @@ from raft_actors.core.replication import append_as_leader, send_appends
 from raft_actors.core.types import EMPTY_SLOT, MemberId, Role
 from raft_actors.peer.engine import PeerEngine
 from tests.simulation.rig.rig import Group
-from tests.support.simulation.broken_worlds import D2, D4, breaks, group_at_rest, run_checks, second_entry
+from tests.simulation.sim.broken_worlds import D2, D4, breaks, group_at_rest, run_checks, second_entry
 
 pytestmark = pytest.mark.cpu_only
 

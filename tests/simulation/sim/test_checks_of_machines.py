@@ -21,9 +21,7 @@ from raft_actors.server.settings import HostLimits, SessionLimits, Ticket
 from tests.simulation.group.checks import Checks, bounds, clients, machines
 from tests.simulation.group.checks.clients import NOTHING
 from tests.simulation.rig.rig import Group
-from tests.simulation.sim.world import Simulation, WorldFailed
-from tests.support.server.builders import apply, attached_applier, attempt, batch, entry, submit
-from tests.support.simulation.broken_worlds import (
+from tests.simulation.sim.broken_worlds import (
     breaks,
     group_at_rest,
     member,
@@ -31,6 +29,8 @@ from tests.support.simulation.broken_worlds import (
     run_final_checks,
     second_entry,
 )
+from tests.simulation.sim.world import Simulation, WorldFailed
+from tests.support.server.builders import apply, attached_applier, attempt, batch, entry, submit
 
 pytestmark = pytest.mark.cpu_only
 

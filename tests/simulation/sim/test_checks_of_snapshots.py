@@ -17,8 +17,8 @@ from raft_actors.core.persistence import envelope
 from raft_actors.core.types import EntryId, LogIndex, MemberId, RequestId, Term
 from raft_actors.storage.log_state import LogState
 from tests.simulation.rig.rig import Group
+from tests.simulation.sim.broken_worlds import breaks, group_at_rest, member, run_checks, run_final_checks
 from tests.support.core.builders import configuration
-from tests.support.simulation.broken_worlds import breaks, group_at_rest, member, run_checks, run_final_checks
 
 pytestmark = pytest.mark.cpu_only
 

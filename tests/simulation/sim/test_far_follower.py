@@ -15,7 +15,7 @@ from raft_actors.peer.disk.shrinking import PAUSE_MS
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.simulation.simulation import Simulation
 from raft_actors.storage.interface import DiskUsage
-from tests.benchmarks.network_trials import far_follower
+from tests.support.simulation.far_follower import far_follower
 
 pytestmark = [pytest.mark.cpu_only, pytest.mark.long]
 

@@ -15,10 +15,10 @@ from raft_actors.core.types import Role
 from raft_actors.protocol.application_messages import AskReadLease, Epoch, NotLeader
 from raft_actors.simulation.timeline import SECOND_US
 from tests.simulation.group.checks.read_leases import ReadLeases
+from tests.simulation.sim.broken_worlds import breaks
 from tests.simulation.sim.client import ClientProcess
 from tests.simulation.sim.options import CALM, draw
 from tests.simulation.sim.world import Simulation
-from tests.support.simulation.broken_worlds import breaks
 
 pytestmark = pytest.mark.cpu_only
 

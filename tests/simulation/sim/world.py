@@ -35,7 +35,6 @@ from raft_actors.simulation.timeline import SECOND_US, SimulatedProcess
 from raft_actors.simulation.world import World
 from raft_actors.storage.interface import Storage
 from tests.simulation.group.checks import Checks, Violation
-from tests.simulation.rig.disks import GROUP, Disks, FaultyDisks, MemoryDisks
 from tests.simulation.sim.administrator import Administrator
 from tests.simulation.sim.client import ClientProcess, Heard, Wanted, request_of
 from tests.simulation.sim.disks import Disk
@@ -51,6 +50,7 @@ from tests.simulation.sim.rest import STILL_HAPPENINGS, Rest
 from tests.simulation.sim.traces import KEPT, Trace
 from tests.simulation.sim.watch import Watch
 from tests.support.model.commands import RandomCommands
+from tests.support.storage.disks import GROUP, Disks, FaultyDisks, MemoryDisks
 
 JUDGED_AS: Final = {"commit": Op.PUT, "scan": Op.GET}
 GENERATION: Final = 10

@@ -1,6 +1,6 @@
 """Scenario: five durable actors, of which one has a slow method, one a huge attribute, and one a crash loop.
 
-`python -m tests.support.cluster.planted_faults FOLDER` records a run under FOLDER/runs. It starts a Ray cluster of two
+`python -m tests.support.addons.planted_faults FOLDER` records a run under FOLDER/runs. It starts a Ray cluster of two
 nodes, with the recorder on one and the actors on the other. No name gives a fault away, so that a reader can try to
 find the three in the run. test_recording.py does so.
 """

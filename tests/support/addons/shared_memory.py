@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.support.kv.boxes import box
+from tests.support.addons.boxes import box
 
 
 def shown(value: Any) -> Any:

@@ -46,8 +46,8 @@ processes cannot import a package's `__main__`:
 - Tests: give `Options(states=tmp_path, results=None)`, or run a unit function without any campaign.
 """
 
-from tests.campaigns.campaign import Campaign, Options, Report
-from tests.campaigns.cases import run_cases
-from tests.campaigns.outcome import Finding, UnitResult
+from tests.support.campaigns.campaign import Campaign, Options, Report
+from tests.support.campaigns.cases import run_cases
+from tests.support.campaigns.outcome import Finding, UnitResult
 
 __all__ = ["Campaign", "Finding", "Options", "Report", "UnitResult", "run_cases"]

@@ -19,10 +19,10 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
-from tests.campaigns.outcome import ROOT
-from tests.campaigns.results import RESULTS, publishing_hint, row_of, table, write_findings, write_row
-from tests.campaigns.state import Parameter, RunState, code_digest, load_or_start
-from tests.campaigns.workers import UNITS_PER_PROCESS, RunUnit, Worker
+from tests.support.campaigns.outcome import ROOT
+from tests.support.campaigns.results import RESULTS, publishing_hint, row_of, table, write_findings, write_row
+from tests.support.campaigns.state import Parameter, RunState, code_digest, load_or_start
+from tests.support.campaigns.workers import UNITS_PER_PROCESS, RunUnit, Worker
 
 COMPLETE: Final = "complete"
 MINUTES_UP: Final = "minutes up"

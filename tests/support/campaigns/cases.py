@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TypeAlias
 
-from tests.campaigns.campaign import Campaign, Options
-from tests.campaigns.outcome import Finding, UnitResult
-from tests.campaigns.state import Parameter
+from tests.support.campaigns.campaign import Campaign, Options
+from tests.support.campaigns.outcome import Finding, UnitResult
+from tests.support.campaigns.state import Parameter
 
 RunCase: TypeAlias = Callable[[str], Iterable[str] | None]
 """Starts Ray, plays the named case, and stops Ray. A case fails if it raises, or yields a violated check."""

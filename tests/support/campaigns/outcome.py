@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-ROOT: Final = Path(__file__).resolve().parents[2]
+ROOT: Final = Path(__file__).resolve().parents[3]
 
 TEXT_LENGTH_MAX: Final = 24_000
 """Characters of a finding that are kept: a traceback and a trace fit, a whole log does not."""

@@ -19,8 +19,8 @@ from typing import Final
 
 import psutil
 
-from tests.campaigns.outcome import ROOT
-from tests.campaigns.state import RunState
+from tests.support.campaigns.outcome import ROOT
+from tests.support.campaigns.state import RunState
 
 RESULTS: Final = ROOT / "build" / "results"
 COLUMNS: Final = (

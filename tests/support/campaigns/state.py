@@ -16,7 +16,7 @@ from itertools import count
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from tests.campaigns.outcome import ROOT, UnitResult
+from tests.support.campaigns.outcome import ROOT, UnitResult
 
 Parameter: TypeAlias = str | int | float | bool | None
 

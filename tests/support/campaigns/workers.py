@@ -21,7 +21,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final, TypeAlias
 
-from tests.campaigns.outcome import Finding, UnitResult
+from tests.support.campaigns.outcome import Finding, UnitResult
 
 RunUnit: TypeAlias = Callable[[int], UnitResult]
 

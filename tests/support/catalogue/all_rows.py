@@ -6,7 +6,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final
 
-from tests.campaigns.catalogue.row import Row, rows
+from tests.support.catalogue.row import Row, rows
 
 ALL_ROWS: Final[tuple[Row, ...]] = rows(
     *(

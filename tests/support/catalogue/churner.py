@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.campaigns.catalogue.lab import Lab
+from tests.support.catalogue.lab import Lab
 
 WATCHED_S: Final = 0.38
 """A value that was accepted is watched for so long, as in the labs."""

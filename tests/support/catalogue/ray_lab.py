@@ -23,9 +23,9 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import RaftActorsError
 from raft_actors.faults.model.rules import Rule
 from raft_actors.network.names import NAMESPACE, peer_name
-from tests.campaigns.catalogue.lab import Lab
-from tests.campaigns.catalogue.ledger import Ledger, read_commands
-from tests.campaigns.catalogue.row import Row
+from tests.support.catalogue.lab import Lab
+from tests.support.catalogue.ledger import Ledger, read_commands
+from tests.support.catalogue.row import Row
 from tests.support.cluster.world import eventually, query_member, shutting_down
 
 ANSWER_S: Final = 5.0

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raft_actors.config import RaftConfig
-from tests.campaigns.catalogue.lab import Lab
+from tests.support.catalogue.lab import Lab
 
 
 def config_of(**knobs: int | None) -> RaftConfig:

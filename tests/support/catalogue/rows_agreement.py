@@ -9,8 +9,8 @@ from typing import Final
 
 from raft_actors.core.messages import PreVote, RequestVote
 from raft_actors.faults.model.rules import Delay, Part
-from tests.campaigns.catalogue.lab import COMMIT_S, LEADER_S, Lab
-from tests.campaigns.catalogue.row import Row, rows
+from tests.support.catalogue.lab import COMMIT_S, LEADER_S, Lab
+from tests.support.catalogue.row import Row, rows
 
 LATE_MS: Final = (50, 500)
 """The answers of a slow follower. Beyond a second they are taken for lost."""

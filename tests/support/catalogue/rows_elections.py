@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.campaigns.catalogue.lab import LEADER_S, Lab
-from tests.campaigns.catalogue.row import Row, rows
+from tests.support.catalogue.lab import LEADER_S, Lab
+from tests.support.catalogue.row import Row, rows
 
 ELECTIONS_S: Final = 2.0
 """Longer than any election timeout: what has not happened by then does not."""

@@ -11,9 +11,9 @@ from typing import Final
 from raft_actors.core.messages import AppendEntries
 from raft_actors.faults.model.rules import Delay
 from raft_actors.peer.environment import METHODS
-from tests.campaigns.catalogue.churner import Churner
-from tests.campaigns.catalogue.lab import LEADER_S, Lab
-from tests.campaigns.catalogue.row import Row, rows
+from tests.support.catalogue.churner import Churner
+from tests.support.catalogue.lab import LEADER_S, Lab
+from tests.support.catalogue.row import Row, rows
 
 SLOW_MS: Final = (10, 60)
 """The delay of an append in the Figure 8 test."""

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from tests.campaigns.catalogue.lab import COMMIT_S, Lab
-from tests.campaigns.catalogue.row import Row, rows
+from tests.support.catalogue.lab import COMMIT_S, Lab
+from tests.support.catalogue.row import Row, rows
 
 LOG_BYTES: Final = 2_000
 """No log is larger once a snapshot was taken: the labs' limit."""

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-from tests.campaigns.catalogue.lab import COMMIT_S, Lab
-from tests.campaigns.catalogue.row import Row, rows
+from tests.support.catalogue.lab import COMMIT_S, Lab
+from tests.support.catalogue.row import Row, rows
 
 UNDER_WAY_S: Final = 0.02
 """The longest time that commands are in flight before all members are killed."""

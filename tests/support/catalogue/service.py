@@ -15,8 +15,8 @@ from typing import Final
 
 from raft_actors import kv
 from raft_actors.faults import Faults
-from tests.campaigns.catalogue.appends import Write, WriteOutcome, append_faults
-from tests.campaigns.catalogue.lab import COMMIT_S
+from tests.support.catalogue.appends import Write, WriteOutcome, append_faults
+from tests.support.catalogue.lab import COMMIT_S
 from tests.support.cluster.world import Load, eventually
 
 ROUNDS: Final = 3

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.campaigns.catalogue.service import ServiceRow
+from tests.support.catalogue.service import ServiceRow
 
 SERVICE_ROWS: Final = (
     ServiceRow(name="basic_service", clients=1),

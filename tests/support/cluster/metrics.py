@@ -11,7 +11,7 @@ from raft_actors.cluster.members.actors import MemberAnswers
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.types import MemberId
 from raft_actors.storage.wal import FileStorage
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
 
 REQUESTS = {"counts": [0, 2, *[0] * 10, 1], "seconds": 7.5, "operations": 40}
 

@@ -12,6 +12,7 @@ from raft_actors.kv.protocol.names import Declared
 from raft_actors.kv.protocol.queues import Granted, NewItem, PurgeMode, QueueState, Release, Wait
 from raft_actors.kv.protocol.results import decode_number
 from raft_actors.kv.protocol.values import decode
+from raft_actors.kv.protocol.watch import WAIT_QUEUE, reservation_news
 from tests.support.kv.store import GENEROUS, Store, to_encoded
 
 TTL_MS = 10_000
@@ -88,3 +89,31 @@ class QueueStore(Store):
         copy.machine.restore(map(memoryview, self.snapshot()))
         copy.machine.now_ms = self.machine.now_ms
         return copy
+
+
+class _Counting(QueueStore):
+    command_bytes = 0
+
+    def apply(self, command: bytes) -> bytes:
+        self.command_bytes += len(command)
+        return super().apply(command)
+
+
+def log_bytes_per_item(consumer_count: int, item_count: int = 100) -> float:
+    """Items come one at a time; each consumer that is notified claims, and then waits again."""
+    store = _Counting()
+    waiters = [store.wait(process) for process in range(consumer_count)]
+    store.command_bytes = 0
+    for item in range(item_count):
+        since = store.machine.write_count
+        store.enqueue(item)
+        notified = store.machine.watched().changes.keys_after(since)
+        for process, waiter in enumerate(waiters):
+            if WAIT_QUEUE + reservation_news(waiter) in notified:
+                granted = store.claim(wait=Wait(waiter, process.to_bytes(8), goes_on=True))
+                if granted is not None and granted.item_count:
+                    granted = store.claim(granted.lease_id, wait=Wait(0, process.to_bytes(8), goes_on=True))
+                assert granted is not None
+                waiters[process] = granted.lease_id
+    assert store.state().unfinished == 0, "an item has reached no consumer"
+    return store.command_bytes / item_count

@@ -15,7 +15,7 @@ from typing import Final
 
 import psutil
 
-from tests.campaigns import Finding, UnitResult
+from tests.support.campaigns import Finding, UnitResult
 
 BUSY_SHARE: Final = 0.15
 """A machine is busy if other programs use more than this share of its cores."""

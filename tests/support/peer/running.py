@@ -26,8 +26,8 @@ from raft_actors.server.applier import Applier
 from raft_actors.server.flushes import Flushes
 from raft_actors.server.settings import SessionLimits
 from raft_actors.simulation.member.memory_storage import MemoryDisk, MemoryStorage
-from tests.simulation.rig.disks import GROUP, directory_id
 from tests.support.server.builders import Journal
+from tests.support.storage.disks import GROUP, directory_id
 
 DAEMONS = {
     "engine",

@@ -13,7 +13,7 @@ from raft_actors import kv
 from raft_actors.addons.durable_actors.layout import BUNDLED_FORMAT, ActorKeys
 from raft_actors.optuna import JournalBackend
 from raft_actors.serve import TaskUnprocessable
-from tests.support.kv.tasks import App
+from tests.support.addons.tasks import App
 from tests.support.releases import NAME
 
 

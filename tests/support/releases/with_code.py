@@ -24,7 +24,6 @@ from pathlib import Path
 from typing import Any
 
 from raft_actors import kv
-from raft_actors.addons.durable_actors.store import unreserved
 
 FOLDER = Path(__file__).parent
 SUFFIX = ".code.json"
@@ -165,7 +164,7 @@ def write() -> None:
         words.hold(queue.Queue())
         words.hold(Square(2))
         words.hold(Point(1, 2))
-        keys = dict(unreserved(kv.connect(allow_pickle=False)).scan_iter(".durable/"))
+        keys = dict(kv.connect(allow_pickle=False)._unreserved().scan_iter(".durable/"))
         parts = {
             part: {name: base64.b64encode(store.encode(value).data).decode() for name, value in each.items()}
             for part, each in {"values": values(), "store": keys}.items()

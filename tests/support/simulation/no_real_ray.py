@@ -7,7 +7,7 @@ from ray._private import services, worker
 
 
 def allow_ray_init(monkeypatch: pytest.MonkeyPatch) -> None:
-    """tests/conftest.py replaces `ray.init`, which would hide what the simulation does with that call."""
+    """conftest.py replaces `ray.init`, which would hide what the simulation does with that call."""
 
     def start_process(*_: object, **__: object) -> None:
         pytest.fail("a real Ray would start")

@@ -11,7 +11,7 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Final
 
-from tests.campaigns.storage.found import expect
+from tests.support.storage.found import expect
 
 MEMORY_BYTES_MAX: Final = 64 * 1024 * 1024
 """What one case may allocate at most."""

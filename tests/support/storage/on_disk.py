@@ -21,13 +21,10 @@ from raft_actors.storage.interface import Recovered
 from raft_actors.storage.log_state import ImpossibleRecord, LogRecord
 from raft_actors.storage.records import Identity, Position, RecordFrame, SegmentHeader
 from raft_actors.storage.snapshots import SnapshotHeader
-from tests.campaigns.storage.found import expect
-from tests.campaigns.storage.oracle import Model
-from tests.campaigns.storage.target import Decoder
-from tests.campaigns.storage.workload import open_storage
 from tests.support import error_cases
 from tests.support.core.builders import without_heads
 from tests.support.storage.faulty_files import FaultyFiles
+from tests.support.storage.found import expect
 from tests.support.storage.logs import (
     CONFIGURATION,
     GENESIS,
@@ -43,6 +40,9 @@ from tests.support.storage.logs import (
     truncate,
     vote,
 )
+from tests.support.storage.oracle import Model
+from tests.support.storage.target import Decoder
+from tests.support.storage.workload import open_storage
 
 HEAD: Final = struct.Struct("<2sBBIQQ")
 """docs/internals/formats.md once more: magic, version, type, length, index, term."""

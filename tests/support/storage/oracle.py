@@ -13,7 +13,7 @@ from raft_actors.core.entries import Entry, Genesis, SnapshotMeta
 from raft_actors.core.types import GENESIS_ID, DirectoryId, EntryId, LogIndex
 from raft_actors.storage.interface import Recovered
 from raft_actors.storage.log_state import LogRecord
-from tests.campaigns.storage.found import Found, expect
+from tests.support.storage.found import Found, expect
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,9 +18,9 @@ from raft_actors.core.types import DirectoryId, EntryId, LogIndex, Term
 from raft_actors.errors import SnapshotFailed
 from raft_actors.storage.log_state import LogRecord
 from raft_actors.storage.wal import FileStorage
-from tests.campaigns.storage.oracle import Model, Oracle
 from tests.support.storage.faulty_files import PATH, FaultyFiles, everything, first, nothing, only_sizes, some
 from tests.support.storage.logs import CONFIGURATION, GENESIS, GROUP, MEMBER
+from tests.support.storage.oracle import Model, Oracle
 
 SEGMENT_SIZES: Final = (1, 300, 700, 4096)
 """Bytes after which a segment is full; 1 makes a file of every group."""

@@ -34,7 +34,7 @@ from raft_actors.errors import RunError
 from raft_actors.recording.columns import lines_of
 from raft_actors.recording.schema import FRAMES, RUN_FORMAT, ColumnType, Row
 from raft_actors.recording.writer import RunFacts, RunWriter
-from tests.support.repository.documents import ROOT
+from tests.support.repository.sources import ROOT
 
 FACTS = RunFacts(cluster_size=3)
 ROWS: dict[str, list[Row]] = {

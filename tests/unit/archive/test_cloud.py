@@ -37,7 +37,7 @@ from raft_actors.errors import (
     UnsupportedEnvironment,
 )
 from tests.support.bucket_servers import SERVER, Remote
-from tests.support.repository.documents import ROOT
+from tests.support.repository.sources import ROOT
 from tests.support.s3 import CREDENTIALS, S3, read_only_credentials
 
 CALLS: tuple[Callable[[Bucket], Any], ...] = (

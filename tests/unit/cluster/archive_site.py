@@ -30,9 +30,9 @@ from raft_actors.server.actor import ApplicationActor
 from raft_actors.server.machine import Succession
 from raft_actors.storage.inspection import DirectoryContent, inspect_directory, quarantine
 from raft_actors.storage.wal import FileStorage
-from tests.simulation.rig.disks import directory_id
 from tests.support.archive import rig
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
+from tests.support.storage.disks import directory_id
 
 NODES = [RayNode(node_id=name * 8, address=name, labels={"rack": name}) for name in "abc"]
 DEAD_S = 60

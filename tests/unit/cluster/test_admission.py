@@ -13,9 +13,9 @@ from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import ConfigError
 from raft_actors.storage.inspection import DirectoryContent
-from tests.simulation.rig.disks import directory_id
 from tests.support import error_cases
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
+from tests.support.storage.disks import directory_id
 
 
 def content(members: int, index: int = 9, cluster: str = "c") -> DirectoryContent:

@@ -38,9 +38,9 @@ from raft_actors.errors import (
 )
 from raft_actors.storage.inspection import DirectoryContent, inspect_directory
 from raft_actors.storage.restoring import RestoreSource
-from tests.simulation.rig.disks import directory_id
 from tests.support import error_cases
 from tests.support.archive import rig
+from tests.support.storage.disks import directory_id
 from tests.unit.cluster import archive_site
 from tests.unit.cluster.archive_site import DEAD_S, FIRST, NODES, Died, InProcess, Site, voters
 

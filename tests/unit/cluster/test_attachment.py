@@ -18,8 +18,8 @@ from raft_actors.errors import ConfigError
 from raft_actors.storage import directory
 from raft_actors.storage.inspection import DirectoryContent
 from raft_actors.storage.wal import FileStorage
-from tests.simulation.rig.disks import directory_id
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
+from tests.support.storage.disks import directory_id
 from tests.unit.cluster.stepped import KeeperOnFakes, running
 
 pytestmark = pytest.mark.quick

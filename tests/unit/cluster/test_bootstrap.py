@@ -23,8 +23,8 @@ from raft_actors.errors import NotFound
 from raft_actors.protocol.entries import cluster_id_of, decode_genesis, encode_genesis, successor_cluster_id
 from raft_actors.storage.inspection import DirectoryContent
 from raft_actors.storage.wal import FileStorage
-from tests.simulation.rig.disks import directory_id
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
+from tests.support.storage.disks import directory_id
 from tests.unit.cluster.stepped import KeeperOnFakes, running
 
 SETTINGS = b"limits"

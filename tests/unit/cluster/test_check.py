@@ -24,8 +24,8 @@ from raft_actors.core.types import GENESIS_ID, LogIndex, MemberId
 from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ConfigError, NotFound, StartFailed
 from raft_actors.storage.inspection import DirectoryContent
 from raft_actors.storage.wal import FileStorage
-from tests.simulation.rig.disks import directory_id
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
+from tests.support.storage.disks import directory_id
 from tests.unit.cluster.stepped import KeeperOnFakes, running
 
 FIRST = MemberId(0)

@@ -13,8 +13,8 @@ from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import MemberId
 from raft_actors.peer.status import PeerState
 from raft_actors.protocol.entries import encode_genesis
-from tests.simulation.rig.disks import directory_id
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
+from tests.support.storage.disks import directory_id
 from tests.unit.cluster.stepped import KeeperOnFakes, running
 
 MEMBERS = (MemberId(0), MemberId(1), MemberId(2))

@@ -27,7 +27,7 @@ from raft_actors.network.priority import LOCAL_RAY_VARIABLE, NICENESS_VARIABLE, 
 from raft_actors.peer.actor import peer_actor_options
 from raft_actors.server.actor import server_actor_options
 from raft_actors.storage.inspection import expand_root
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
 
 
 class TestNamesThatAreTaken:

@@ -16,8 +16,8 @@ from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import MemberId
 from raft_actors.protocol.entries import encode_configuration, encode_genesis
 from raft_actors.storage.wal import FileStorage
-from tests.simulation.rig.disks import directory_id
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
+from tests.support.storage.disks import directory_id
 from tests.unit.cluster.stepped import KeeperOnFakes
 
 MEMBERS = [MemberId(number) for number in range(3)]

@@ -7,7 +7,7 @@ from dataclasses import replace
 from raft_actors.cluster.keeper.plan import OWN_COUNT_MS_MIN, LivenessTracker
 from raft_actors.core.types import LogIndex, MemberId, Term
 from raft_actors.peer.membership import Membership, MemberView
-from tests.simulation.rig.disks import directory_id
+from tests.support.storage.disks import directory_id
 
 WHO = directory_id(2)
 

@@ -14,7 +14,7 @@ from raft_actors.cluster.members.actors import MemberAnswers
 from raft_actors.common.failures import Failures
 from raft_actors.core.types import MemberId
 from tests.support.cluster.metrics import answers, labels_by_name
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
 
 
 def found(*rows: MemberAnswers) -> dict[tuple[str, ...], float]:

@@ -25,8 +25,8 @@ from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import RecoveryRejected
 from raft_actors.network.names import member_of, recorder_name
 from raft_actors.peer.membership import Membership, MemberView
-from tests.simulation.rig.disks import directory_id
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
+from tests.support.storage.disks import directory_id
 from tests.unit.cluster.stepped import MemoryStore, SteppedKeeper
 
 MEMBERS = (MemberId(0), MemberId(1), MemberId(2))

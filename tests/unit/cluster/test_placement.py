@@ -31,7 +31,7 @@ from raft_actors.cluster.nodes import (
     pin_to_labels,
 )
 from raft_actors.core.types import DirectoryId, MemberId
-from tests.simulation.rig.disks import directory_id
+from tests.support.storage.disks import directory_id
 
 TWO = MemberId(2)
 RACKS = tuple({"rack": rack} for rack in "abc")

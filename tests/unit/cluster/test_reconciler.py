@@ -18,8 +18,8 @@ from raft_actors.core.entries import Move
 from raft_actors.core.events import AddMember, Annotate, Promote, RemoveMember
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.peer.membership import Membership, MemberView
-from tests.simulation.rig.disks import directory_id
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
+from tests.support.storage.disks import directory_id
 
 REPLACE_AFTER_S = 10.0
 CHECKS = 8

@@ -28,9 +28,9 @@ from raft_actors.storage.directory import write_stopped
 from raft_actors.storage.starts import record_start
 from raft_actors.storage.wal import FileStorage
 from tests.support.archive import rig
+from tests.support.cluster.options import options_of
 from tests.unit.cluster import archive_site
 from tests.unit.cluster.archive_site import DEAD_S, FIRST, Died, InProcess, Site, voters
-from tests.unit.cluster.options import options_of
 
 site = archive_site.site
 HERE = {SESSION: "here"}

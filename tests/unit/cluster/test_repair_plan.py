@@ -24,7 +24,7 @@ from raft_actors.core.events import AddMember, Annotate, BeginMove, Change, Prom
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerState
-from tests.simulation.rig.disks import directory_id
+from tests.support.storage.disks import directory_id
 
 LAG_MAX = 100
 OLD, NEW = directory_id(2), directory_id(2, 1)

@@ -23,8 +23,8 @@ from raft_actors.core.events import Annotate, BeginMove, RemoveMember, RemoveSlo
 from raft_actors.core.types import LogIndex, MemberId, Term
 from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.storage.wal import FileStorage
-from tests.simulation.rig.disks import directory_id
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
+from tests.support.storage.disks import directory_id
 
 ARCHIVE = {"archive": ArchiveOptions(storage_path="/archive"), "open_storage": FileStorage.open}
 PLACEMENT = {"placement": ({"slot": "0"}, {"slot": "1"}, {"slot": "2"})}

@@ -29,7 +29,7 @@ from raft_actors.cluster.phases import CHECKING_ARCHIVE, STARTING_MEMBERS, Phase
 from raft_actors.config import MIB
 from raft_actors.errors import BackupError, MembershipError, StartTimeout
 from raft_actors.kv.admin import save_snapshot
-from tests.unit.cluster.options import options_of
+from tests.support.cluster.options import options_of
 
 WORK_S = 1_000
 """Longer than every default timeout."""

@@ -17,12 +17,6 @@ from tests.support.kv.watched import WatchedServers
 
 
 @pytest.fixture
-def servers() -> WatchedServers:
-    """The in-memory servers. A test can hold back calls (`holding`) or stop answering (`answering`)."""
-    return WatchedServers()
-
-
-@pytest.fixture
 def clocks(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Clocks:
     """Manual clocks for the store's log time and for the client's lease renewals."""
     clocks = Clocks(servers)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from tests.support.kv.tasks import behind_a_decorator
+from tests.support.addons.tasks import behind_a_decorator
 
 
 def call_a_durable_method(store: kv.Client, function: Callable[..., Any]) -> Any:

@@ -24,7 +24,6 @@ from raft_actors.kv.cli.options import Common
 from raft_actors.kv.protocol import commands, results
 from raft_actors.kv.server.actor import KVServer
 from raft_actors.kv.server.keyspace import counted_bytes
-from tests.benchmarks import state_size
 from tests.support.kv.clocks import Clocks
 from tests.support.kv.store import GENEROUS, Store, to_encoded
 from tests.support.kv.watched import WatchedServers
@@ -212,14 +211,6 @@ class TestTheQuotaIsState:
         with pytest.raises(ValueError, match="state_bytes_max"):
             kv.Limits(state_bytes_max=state_bytes_max)
         assert store.quota().state_bytes_max == 2**30
-
-
-@pytest.mark.long
-def test_the_counted_size_is_within_a_factor_of_the_real_memory_use() -> None:
-    factors = {
-        row["kind"]: row["factor"] for row in state_size.measure_apart(list(state_size.KINDS), 50_000, "--size-only")
-    }
-    assert all(1 / 1.5 <= factor <= 1.5 for factor in factors.values()), factors
 
 
 def test_the_quota_count_and_delete_prefix_commands(

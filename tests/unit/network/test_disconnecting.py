@@ -1,4 +1,4 @@
-"""What happens just before Ray disconnects. tests/integration/cluster/test_durable_restarts.py has real drivers."""
+"""What happens just before Ray disconnects. tests/integration/addons/test_durable_restarts.py has real drivers."""
 
 from __future__ import annotations
 

@@ -12,8 +12,8 @@ from raft_actors.config import RaftConfig
 from raft_actors.errors import PeerFailed
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.maintenance import MaintainablePeer
-from tests.simulation.rig.disks import GROUP
 from tests.support.peer.running import LONG_S
+from tests.support.storage.disks import GROUP
 from tests.unit.peer.node import ONE, QUIET, Begin, Node
 
 

@@ -18,8 +18,8 @@ from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.protocol.entries import encode_genesis
 from raft_actors.storage.interface import Storage
 from raft_actors.storage.wal import FileStorage
-from tests.simulation.rig.disks import GROUP
 from tests.support.peer.running import LONG_S, wait_for
+from tests.support.storage.disks import GROUP
 from tests.unit.peer.node import ONE, QUICK, Node, genesis, state_of
 
 CYCLES = 60

@@ -26,8 +26,8 @@ from raft_actors.storage.directory import named_os_errors
 from raft_actors.storage.files import Files
 from raft_actors.storage.interface import Reading, Storage
 from raft_actors.storage.wal import FileStorage
-from tests.simulation.rig.disks import GROUP
 from tests.support.peer.running import LONG_S, wait_for
+from tests.support.storage.disks import GROUP
 from tests.unit.peer.node import (
     ONE,
     Begin,

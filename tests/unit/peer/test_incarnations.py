@@ -9,9 +9,9 @@ from raft_actors.core.events import HelloReceived
 from raft_actors.core.types import DirectoryId, Incarnation, MemberId, RpcId
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.replication.window import CallKind
-from tests.simulation.rig.disks import directory_id
 from tests.simulation.rig.rig import Group
 from tests.support.peer.window import open_calls_to
+from tests.support.storage.disks import directory_id
 
 LEADER, FOLLOWER = 1, 2
 OLD_DISK, NEW_DISK = directory_id(FOLLOWER), directory_id(FOLLOWER, wipes=1)

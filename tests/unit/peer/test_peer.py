@@ -28,8 +28,8 @@ from raft_actors.protocol.application_messages import NotLeader, NotReady
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.protocol.entries import encode_genesis
 from raft_actors.protocol.peer_messages import Join, decode_hello, encode_join
-from tests.simulation.rig.disks import directory_id
 from tests.support.peer.running import DAEMONS, LONG_S, wait_for
+from tests.support.storage.disks import directory_id
 from tests.unit.peer.node import (
     ATTACH,
     ONE,

@@ -21,9 +21,9 @@ from raft_actors.protocol.application_messages import Epoch, NotLeader, NotReady
 from raft_actors.protocol.client_messages import Done
 from raft_actors.protocol.codec import TEXT_CHARS_MAX
 from raft_actors.storage.backups import header_of
-from tests.simulation.rig.disks import GROUP
 from tests.support.peer.running import LONG_S, wait_for
 from tests.support.server.builders import EPOCH, attempt, propose, submit
+from tests.support.storage.disks import GROUP
 from tests.support.storage.logs import append, command, entry, meta, take_snapshot, vote
 from tests.unit.peer.node import (
     ATTACH,

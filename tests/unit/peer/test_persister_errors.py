@@ -18,8 +18,8 @@ from raft_actors.protocol.entries import encode_genesis
 from raft_actors.simulation.member.memory_storage import MemoryStorage
 from raft_actors.storage import custom
 from raft_actors.storage.interface import Storage
-from tests.simulation.rig.disks import GROUP
 from tests.support.peer.running import LONG_S, wait_for
+from tests.support.storage.disks import GROUP
 from tests.unit.peer.node import (
     ONE,
     Begin,

@@ -34,8 +34,8 @@ from raft_actors.protocol.entries import cluster_id_of
 from raft_actors.protocol.peer_messages import encode_envelope
 from raft_actors.protocol.slices import SLICE_REQUEST, SliceRequest, checked
 from raft_actors.simulation.member.memory_storage import MemoryDisk, MemoryStorage
-from tests.simulation.rig.disks import GROUP, directory_id
 from tests.support.peer.running import DAEMONS, LONG_S, QUICK, Application, InProcess, Peer, runtime_of, wait_for
+from tests.support.storage.disks import GROUP, directory_id
 from tests.unit.peer.node import QUIET, Unreachable, genesis
 
 

@@ -20,8 +20,8 @@ from raft_actors.peer.snapshots.files import (
 from raft_actors.protocol.entries import CHUNK_BYTES_MAX
 from raft_actors.protocol.slices import Slice, describe
 from raft_actors.simulation.member.memory_storage import MemoryDisk, MemoryStorage
-from tests.simulation.rig.disks import GROUP, directory_id
 from tests.support.core.builders import snapshot
+from tests.support.storage.disks import GROUP, directory_id
 from tests.unit.peer.node import genesis
 
 

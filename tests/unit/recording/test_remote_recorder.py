@@ -37,7 +37,7 @@ from raft_actors.recording.columns import Lines, lines_of
 from raft_actors.recording.fingerprints import Fingerprinter
 from raft_actors.recording.recorder import RunClock
 from raft_actors.recording.schema import Row
-from tests.support.kv.durable import PlayedProcess
+from tests.support.addons.durable import PlayedProcess
 from tests.support.kv.waiters import until
 
 EVENT: Row = {"time": 1, "kind": "term"}

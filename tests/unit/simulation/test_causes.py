@@ -13,10 +13,10 @@ from matplotlib.figure import Figure
 
 from raft_actors import RunError, analysis, kv, simulate
 from raft_actors.analysis.stats.parts import COLUMNS, breakdown
-from tests.benchmarks.causes import DELAY_MS, INJECTIONS, labelled, simulated_episode
 from tests.support.analysis.runs import op, run_of
 from tests.support.repository.sources import ROOT
 from tests.support.server.builders import Journal
+from tests.support.simulation.episodes import DELAY_MS, INJECTIONS, labelled, simulated_episode
 
 pytestmark = pytest.mark.cpu_only
 

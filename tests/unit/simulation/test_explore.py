@@ -30,9 +30,9 @@ from raft_actors.simulation.explore import schedule, search
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import first_run
 from raft_actors.simulation.explore.trial import Trial
-from tests.benchmarks.exploring import count_repeated
 from tests.support.simulation.planted_bugs import BUGS, Bank, CorrectBank, Sim
 from tests.support.simulation.published_bugs import PUBLISHED
+from tests.support.simulation.repeating import count_repeated
 
 pytestmark = pytest.mark.long
 

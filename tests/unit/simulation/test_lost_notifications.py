@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 import raft_actors
 from raft_actors import Simulation, kv
 from raft_actors.client.route import SPARE_REPEATS
-from tests.benchmarks.wait_trials import client_calls
 
 
 @pytest.fixture
@@ -102,9 +102,10 @@ def test_a_crowd_of_waiters_adds_no_calls_to_a_server_that_turns_slow(sim: Simul
         sim.spawn(store.aio.wait_for("key"))
     sim.sleep(1)
     sim.faults.delay((1000, 1000), method="watch")
-    calls = client_calls(sim)
-    sim.sleep(2.5)  # each held call ends once
-    assert calls.count("watch") <= len(stores)
+    with patch.object(sim._world, "call", wraps=sim._world.call) as call:
+        sim.sleep(2.5)  # each held call ends once
+    methods = [each.args[2] for each in call.call_args_list]
+    assert methods.count("watch") <= len(stores)
 
 
 def test_an_idle_waiter_stays_at_a_member_that_answers_its_repeats() -> None:

@@ -23,11 +23,11 @@ from raft_actors.storage import records
 from raft_actors.storage.directory import SEGMENT_SUFFIX
 from raft_actors.storage.log_state import ImpossibleRecord
 from raft_actors.storage.records import Position, RecordFrame, SegmentHeader
-from tests.campaigns.storage.memory import measured
-from tests.campaigns.storage.on_disk import HEAD, IDENTITY, SEGMENT_BYTES_MAX, directory, names, recover, sealed
-from tests.campaigns.storage.workload import open_storage
 from tests.support.storage.faulty_files import Inode
 from tests.support.storage.logs import GENESIS, OTHER, vote
+from tests.support.storage.memory import measured
+from tests.support.storage.on_disk import HEAD, IDENTITY, SEGMENT_BYTES_MAX, directory, names, recover, sealed
+from tests.support.storage.workload import open_storage
 
 MIB = 1 << 20
 HEAD_BYTES = HEAD.size

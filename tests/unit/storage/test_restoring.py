@@ -40,6 +40,7 @@ from raft_actors.storage.restoring import (
     rename_into_place,
 )
 from raft_actors.storage.wal import FileStorage
+from tests.support.cluster.options import options_of
 from tests.support.storage.faulty_files import (
     PATH,
     FaultyFiles,
@@ -65,7 +66,6 @@ from tests.support.storage.logs import (
     take_snapshot,
     vote,
 )
-from tests.unit.cluster.options import options_of
 
 PLACES = tuple(MemberId(number) for number in range(3))
 LATER_ENTRIES = (command(2, 4, 300), entry(3, 5, CONFIGURATION), command(3, 6, 500))

@@ -22,9 +22,9 @@ from hypothesis import strategies as st
 from raft_actors.core.entries import Entry, Genesis
 from raft_actors.errors import LogDamaged
 from raft_actors.protocol.entries import decode_entry, decode_genesis
-from tests.campaigns.storage.oracle import Model
-from tests.campaigns.storage.workload import Player, draw, open_storage
 from tests.support.storage.faulty_files import FaultyFiles, everything, only_sizes, some
+from tests.support.storage.oracle import Model
+from tests.support.storage.workload import Player, draw, open_storage
 
 Files: TypeAlias = dict[str, bytes]
 

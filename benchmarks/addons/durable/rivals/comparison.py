@@ -6,12 +6,11 @@ from collections.abc import Callable, Sequence
 from statistics import median
 from typing import Final
 
-from tests.benchmarks.durable.comparison import SHORT_TURN, WARM_UP_S, rate, ratios
-from tests.benchmarks.durable.rivals.counters import OURS, RIVALS
-from tests.benchmarks.durable.table import DURABLE_SHAPES, NOT_SAVED, SENT_AT_ONCE
-from tests.benchmarks.figures import short
-from tests.benchmarks.shapes.side import Turn
-from tests.benchmarks.shapes.turns import (
+from benchmarks.addons.durable.comparison import SHORT_TURN, WARM_UP_S, rate, ratios
+from benchmarks.addons.durable.rivals.counters import OURS, RIVALS
+from benchmarks.addons.durable.table import DURABLE_SHAPES, NOT_SAVED, SENT_AT_ONCE
+from benchmarks.shapes.side import Turn
+from benchmarks.shapes.turns import (
     REPOSITORY,
     Contender,
     Results,
@@ -22,6 +21,7 @@ from tests.benchmarks.shapes.turns import (
     running_side,
     until_a_failure,
 )
+from tests.support.measuring.figures import short
 
 COUNTER_SHAPES: Final = {
     "count": "1 writer",

@@ -11,10 +11,9 @@ from typing import Any, Final, Protocol
 
 import ray
 
-from raft_actors import kv
-from tests.benchmarks.durable import subjects
-from tests.benchmarks.durable.actors import call_actor, start_actor, start_durable
-from tests.benchmarks.durable.table import (
+from benchmarks.addons.durable import subjects
+from benchmarks.addons.durable.actors import call_actor, start_actor, start_durable
+from benchmarks.addons.durable.table import (
     DEFAULT,
     NOT_SAVED,
     ONE_MEMBER,
@@ -24,6 +23,7 @@ from tests.benchmarks.durable.table import (
     SETTINGS,
     DurableShape,
 )
+from raft_actors import kv
 
 OURS: Final = {f"durable actor, {each}": each for each in (DEFAULT, OVERLAPPING, ONE_MEMBER, ONE_MEMBER_OVERLAPPING)}
 """The settings of each of our contenders."""

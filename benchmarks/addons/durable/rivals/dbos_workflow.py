@@ -17,10 +17,10 @@ import psycopg
 from dbos import DBOS, SQLAlchemyDatasource
 from sqlalchemy import text
 
-from tests.benchmarks.durable.actors import repeat
-from tests.benchmarks.durable.table import SENT_AT_ONCE, DurableShape
-from tests.benchmarks.rivals.interface import program_version, servers, until_up
-from tests.benchmarks.shapes.turns import REPOSITORY
+from benchmarks.addons.durable.actors import repeat
+from benchmarks.addons.durable.table import SENT_AT_ONCE, DurableShape
+from benchmarks.rivals.interface import program_version, servers, until_up
+from benchmarks.shapes.turns import REPOSITORY
 
 POSTGRES: Final = REPOSITORY / "build" / "rivals" / "postgres" / "bin"
 """Where the Makefile installs PostgreSQL's programs."""

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import redis
 
-from tests.benchmarks.durable.actors import start_actor
-from tests.benchmarks.durable.rivals.counters import ActorCounter
-from tests.benchmarks.rivals import redis_server
+from benchmarks.addons.durable.actors import start_actor
+from benchmarks.addons.durable.rivals.counters import ActorCounter
+from benchmarks.rivals import redis_server
 
 
 class RedisCounter:

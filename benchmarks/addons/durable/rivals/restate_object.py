@@ -19,9 +19,10 @@ from typing import Any, Final
 
 import restate
 
-from tests.benchmarks.durable.actors import repeat
-from tests.benchmarks.durable.table import SENT_AT_ONCE, DurableShape
-from tests.benchmarks.rivals.interface import START_TIMEOUT_S, free_ports, program_version, servers, until_up
+from benchmarks.addons.durable.actors import repeat
+from benchmarks.addons.durable.table import SENT_AT_ONCE, DurableShape
+from benchmarks.rivals.interface import START_TIMEOUT_S, program_version, servers, until_up
+from tests.support.bucket_servers import free_ports
 
 HOST: Final = "127.0.0.1"
 COUNTER: Final = restate.VirtualObject("Counter")

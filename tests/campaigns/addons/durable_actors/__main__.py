@@ -7,8 +7,8 @@ import sys
 from functools import partial
 from typing import Final
 
-from tests.campaigns import Options, run_cases
-from tests.campaigns.durable_actors.cases import CASES, run_case
+from tests.campaigns.addons.durable_actors.cases import CASES, run_case
+from tests.support.campaigns import Options, run_cases
 
 DEADLINE_S: Final = 4 * 3600.0
 """The slowest case, `each-line`, restarts an actor for each line that a call runs."""
@@ -16,7 +16,7 @@ DEADLINE_S: Final = 4 * 3600.0
 
 def main() -> int:
     """0: nothing was found; 1: something was; 130: interrupted."""
-    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.durable_actors", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.addons.durable_actors", description=__doc__)
     parser.add_argument("--case", action="append", choices=CASES, help="only this one; may be repeated")
     parser.add_argument("--calls", type=int, default=10_000, help="of each case with random faults")
     parser.add_argument("--every", type=int, default=1, help="each-line kills at only one of so many lines")

@@ -23,9 +23,9 @@ import psutil
 import ray
 
 from raft_actors import kv
-from tests.campaigns.durable_actors.large import run_large
-from tests.campaigns.durable_actors.lists import run_list
-from tests.campaigns.durable_actors.subjects import (
+from tests.campaigns.addons.durable_actors.large import run_large
+from tests.campaigns.addons.durable_actors.lists import run_list
+from tests.campaigns.addons.durable_actors.subjects import (
     STORE,
     TIMEOUT_S,
     Answers,
@@ -34,8 +34,8 @@ from tests.campaigns.durable_actors.subjects import (
     make_calls,
     overlapping_classes,
 )
-from tests.campaigns.durable_actors.take_overs import run_take_overs
-from tests.campaigns.durable_actors.write_behind import run_write_behind
+from tests.campaigns.addons.durable_actors.take_overs import run_take_overs
+from tests.campaigns.addons.durable_actors.write_behind import run_write_behind
 from tests.support.cluster.three_nodes import Nodes
 from tests.support.cluster.world import all_running, eventually, kill_process
 

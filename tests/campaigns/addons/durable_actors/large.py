@@ -12,7 +12,7 @@ from typing import Any, Final
 import ray
 
 from raft_actors import kv
-from tests.campaigns.durable_actors.subjects import STORE, TIMEOUT_S
+from tests.campaigns.addons.durable_actors.subjects import STORE, TIMEOUT_S
 
 MB: Final = 10**6
 ENTRIES: Final = 200_000

@@ -11,7 +11,7 @@ from typing import Any, Final
 import ray
 
 from raft_actors import kv
-from tests.campaigns.durable_actors.subjects import STORE, TIMEOUT_S
+from tests.campaigns.addons.durable_actors.subjects import STORE, TIMEOUT_S
 from tests.support.cluster.world import kill_process
 
 CALLS_BETWEEN_KILLS: Final = 20

@@ -32,8 +32,8 @@ ACTORS: Final = ("counter", "ledger", "threaded counter", "async counter")
 
 
 class LineKiller:
-    """Kills its process at the first line of `raft_actors/addons/durable_actors` after a method's end that the file does not list, and
-    lists it. So repeated calls die at each line once."""
+    """Kills its process at the first line of `raft_actors/addons/durable_actors` after a method's end that the file
+    does not list, and lists it. So repeated calls die at each line once."""
 
     def __init__(self, path: str, every: int) -> None:
         """`every`: it kills at only one of so many lines."""

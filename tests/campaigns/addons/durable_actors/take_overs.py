@@ -20,7 +20,7 @@ from raft_actors import kv
 from raft_actors.addons.durable_actors.commit import lease
 from raft_actors.addons.durable_actors.commit.live import live_object_of
 from raft_actors.common.clock import ACTOR_LEASE_WAIT_S
-from tests.campaigns.durable_actors.subjects import STORE, TIMEOUT_S
+from tests.campaigns.addons.durable_actors.subjects import STORE, TIMEOUT_S
 
 KEY: Final = "register"
 OLD: Final = "old"

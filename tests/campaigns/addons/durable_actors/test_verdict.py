@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.campaigns.durable_actors.subjects import Answers, TimedCall
-from tests.campaigns.durable_actors.write_behind import KillReport
+from tests.campaigns.addons.durable_actors.subjects import Answers, TimedCall
+from tests.campaigns.addons.durable_actors.write_behind import KillReport
 
 RIGHT: dict[str, Any] = {"count": 2, "ledger": (1, {"a": -5, "b": 5}), "jobs": [1]}
 

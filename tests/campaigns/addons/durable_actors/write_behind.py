@@ -25,7 +25,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.addons.durable_actors.scheduling.scheduler import running_object
-from tests.campaigns.durable_actors.subjects import STORE, TIMEOUT_S
+from tests.campaigns.addons.durable_actors.subjects import STORE, TIMEOUT_S
 from tests.support.cluster.world import kill_process
 
 CALLERS: Final = 3

@@ -9,13 +9,13 @@ import argparse
 import sys
 from functools import partial
 
-from tests.campaigns import Campaign, Options
-from tests.campaigns.entities.play import MUST_BE_SEEN, play
+from tests.campaigns.addons.entities.play import MUST_BE_SEEN, play
+from tests.support.campaigns import Campaign, Options
 
 
 def main() -> int:
     """0: nothing was found; 1: something was, or the run is void; 130: interrupted."""
-    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.entities", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.addons.entities", description=__doc__)
     parser.add_argument("--kills", type=int, default=100)
     parser.add_argument("--accounts", type=int, default=1000)
     parser.add_argument("--seed", type=int, default=1)

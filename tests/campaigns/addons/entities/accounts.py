@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from raft_actors import kv
-from tests.campaigns.entities.verdict import CREDIT, DEBIT, OPENING_BALANCE
+from tests.campaigns.addons.entities.verdict import CREDIT, DEBIT, OPENING_BALANCE
 from tests.support.cluster.three_nodes import NAME
 
 BANK: Final = "bank"

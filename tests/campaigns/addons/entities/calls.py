@@ -13,8 +13,8 @@ import ray
 
 from raft_actors import kv
 from raft_actors.errors import RaftActorsError
-from tests.campaigns.entities.accounts import BANK
-from tests.campaigns.entities.verdict import (
+from tests.campaigns.addons.entities.accounts import BANK
+from tests.campaigns.addons.entities.verdict import (
     ACKNOWLEDGED,
     DELETIONS,
     GIFTS,

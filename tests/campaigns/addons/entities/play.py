@@ -23,10 +23,10 @@ import ray
 from raft_actors import kv
 from raft_actors.addons.durable_actors.collection_keys import PLANS, CollectionPlan
 from raft_actors.addons.durable_actors.layout import MESSAGES
-from tests.campaigns import Finding, UnitResult
-from tests.campaigns.entities.accounts import BANK, Account, AsyncAccount
-from tests.campaigns.entities.calls import OPEN_CALLS, SHARES, Caller
-from tests.campaigns.entities.verdict import ACKNOWLEDGED, faults
+from tests.campaigns.addons.entities.accounts import BANK, Account, AsyncAccount
+from tests.campaigns.addons.entities.calls import OPEN_CALLS, SHARES, Caller
+from tests.campaigns.addons.entities.verdict import ACKNOWLEDGED, faults
+from tests.support.campaigns import Finding, UnitResult
 from tests.support.cluster.three_nodes import NAME, Nodes
 from tests.support.cluster.world import PATIENCE_S, all_running, eventually, kill_process
 

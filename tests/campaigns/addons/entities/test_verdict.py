@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.campaigns.entities.verdict import (
+from tests.campaigns.addons.entities.verdict import (
     ACKNOWLEDGED,
     CREDIT,
     DEBIT,

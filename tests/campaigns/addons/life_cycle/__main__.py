@@ -1,4 +1,4 @@
-"""Plays the life cycle of entities in memory for many seeds: `python -m tests.campaigns.life_cycle --seeds 2000`."""
+"""Plays the life cycle of entities in memory for many seeds: `make campaign NAME=life-cycle ARGS=--seeds=2000`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
-from tests.campaigns.life_cycle.world import EVENTS, LifeCycleWorld
+from tests.campaigns.addons.life_cycle.world import EVENTS, LifeCycleWorld
 
 
 def play(seed: int, *, event_count: int) -> tuple[Counter[str], list[str]]:
@@ -22,7 +22,7 @@ def play(seed: int, *, event_count: int) -> tuple[Counter[str], list[str]]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.life_cycle", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.addons.life_cycle", description=__doc__)
     parser.add_argument("--first", type=int, default=0, metavar="SEED")
     parser.add_argument("--seeds", type=int, default=2000, metavar="N")
     parser.add_argument("--repeats", type=int, default=1, metavar="N", help="how often to play each seed")

@@ -16,7 +16,7 @@ from raft_actors.addons.durable_actors.commit.live import live_object_of
 from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, Suspending
 from raft_actors.kv import calls
 from raft_actors.kv.testing import ManualClock
-from tests.campaigns.life_cycle.history import (
+from tests.campaigns.addons.life_cycle.history import (
     CHANGING,
     BuiltObject,
     Declined,

@@ -21,8 +21,8 @@ from raft_actors.addons.durable_actors.collection_keys import state_prefix
 from raft_actors.addons.durable_actors.layout import MANIFESTS, MESSAGES
 from raft_actors.addons.durable_actors.messages.stored import is_failed_message, target_of_message
 from raft_actors.errors import RaftActorsError
-from tests.campaigns.life_cycle.accounts import AUDITOR, COLLECTION
-from tests.campaigns.life_cycle.history import (
+from tests.campaigns.addons.life_cycle.accounts import AUDITOR, COLLECTION
+from tests.campaigns.addons.life_cycle.history import (
     Declined,
     Errand,
     LedgerEffect,

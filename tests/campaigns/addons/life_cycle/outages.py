@@ -12,7 +12,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.addons.durable_actors.entities.caller.in_memory import MemoryHost
 from raft_actors.kv.calls import Calls
-from tests.support.kv.durable import Fault, passes
+from tests.support.addons.durable import Fault, passes
 
 
 class HeldWrite:

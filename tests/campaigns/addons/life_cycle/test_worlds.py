@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.campaigns.life_cycle.world import LifeCycleWorld
+from tests.campaigns.addons.life_cycle.world import LifeCycleWorld
 
 
 @pytest.mark.long

@@ -31,11 +31,11 @@ from raft_actors.addons.durable_actors.messages import dispatcher
 from raft_actors.addons.durable_actors.scheduling import pool
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.testing import ManualClock, memory_store
-from tests.campaigns.life_cycle.accounts import COLLECTION, AsyncLedgerAccount, SyncLedgerAccount
-from tests.campaigns.life_cycle.history import Errand, Occurrence, Verb, WorldHistory, labelled
-from tests.campaigns.life_cycle.model import LedgerModel
-from tests.campaigns.life_cycle.outages import HeldWrite, StoreFaults, clients_of
-from tests.support.kv.durable import answer_lost, request_lost
+from tests.campaigns.addons.life_cycle.accounts import COLLECTION, AsyncLedgerAccount, SyncLedgerAccount
+from tests.campaigns.addons.life_cycle.history import Errand, Occurrence, Verb, WorldHistory, labelled
+from tests.campaigns.addons.life_cycle.model import LedgerModel
+from tests.campaigns.addons.life_cycle.outages import HeldWrite, StoreFaults, clients_of
+from tests.support.addons.durable import answer_lost, request_lost
 
 EVENTS = 24
 POLL_S = 0.004

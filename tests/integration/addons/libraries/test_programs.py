@@ -25,8 +25,8 @@ import ray
 from ray import serve
 
 from raft_actors import kv
+from tests.integration.addons.libraries.model_server import PREAMBLE, USAGE, ModelServer, model_server
 from tests.integration.libraries.guests import PROGRAM_S
-from tests.integration.libraries.model_server import PREAMBLE, USAGE, ModelServer, model_server
 from tests.support.cluster.bare_nodes import free_port
 from tests.support.cluster.programs import Program, empty_store, joining_environment, kill_actors
 from tests.support.cluster.world import eventually

@@ -1,4 +1,4 @@
-"""Tests our adapter for Ray Serve's `@task_consumer` on real Serve. Edge cases are in tests/unit/serve."""
+"""Tests our adapter for Ray Serve's `@task_consumer` on real Serve. Edge cases are in tests/unit/addons/serve."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ from ray.serve.task_consumer import instantiate_adapter_from_config, task_consum
 from raft_actors import UnknownStore, kv
 from raft_actors.serve import Adapter, AlreadyExists, TaskUnprocessable
 from tests.integration.libraries.guests import CONFIG, PROGRAM_S
+from tests.support.addons import task_errors
 from tests.support.cluster.programs import joining_environment
 from tests.support.cluster.world import PATIENCE_S, eventually, kill_process, shutting_down
-from tests.support.kv import task_errors
 from tests.support.process_threads import end_loop
 from tests.support.repository.blocks import SERVE_PAGE, blocks
 

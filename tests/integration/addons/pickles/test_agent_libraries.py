@@ -14,7 +14,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.addons.durable_actors.process import advice
 from raft_actors.kv.testing import ManualClock
-from tests.support.kv.boxes import box
+from tests.support.addons.boxes import box
 from tests.support.repository.blocks import ENTITIES_PAGE, each_block
 
 pytestmark = [pytest.mark.libraries, pytest.mark.usefixtures("kv_store"), pytest.mark.filterwarnings("ignore")]

@@ -14,9 +14,8 @@ import pytest
 from raft_actors import kv
 from raft_actors.addons.durable_actors.state.objects import views
 from raft_actors.kv.pickling import pickles, type_rules
-from tests.integration.cluster.conftest import forked_drivers, ray_cluster  # noqa: F401 - fixtures
+from tests.support.addons.crash_subjects import three_steps
 from tests.support.cluster.world import FAST, PATIENCE_S
-from tests.support.kv.crash_subjects import three_steps
 
 pytestmark = [
     pytest.mark.libraries,

@@ -17,8 +17,8 @@ import ray
 from raft_actors import kv
 from raft_actors.addons.durable_actors.process import advice
 from raft_actors.kv import testing
-from tests.support.kv.boxes import Sketch, box
-from tests.support.kv.shared_memory import assert_writes_reach_the_same
+from tests.support.addons.boxes import Sketch, box
+from tests.support.addons.shared_memory import assert_writes_reach_the_same
 
 torch = pytest.importorskip("torch")
 gymnasium = pytest.importorskip("gymnasium")

@@ -7,9 +7,9 @@ from collections import Counter
 from functools import partial
 from typing import Final
 
-from tests.campaigns import Campaign, Finding, Options, UnitResult
 from tests.simulation.cluster.model.world import ModelWorld
 from tests.simulation.cluster.simulation import WorldFailed
+from tests.support.campaigns import Campaign, Finding, Options, UnitResult
 
 SEEDS_PER_UNIT: Final = 20
 UNIT_DEADLINE_S: Final = 3600.0

@@ -114,7 +114,7 @@ class Aliases:
 
 
 class Window:
-    """Flat containers, nested and shared. With the limits of tests/support/kv/diffs.py they are saved as diffs."""
+    """Flat containers, nested and shared. With the limits of tests/support/addons/diffs.py they are saved as diffs."""
 
     def __init__(self, table):
         self.serial = 40

@@ -32,12 +32,12 @@ from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.addons.durable_actors.wrapping import ray_methods, wrappers
 from raft_actors.kv.calls import Calls, discard_coroutine
 from raft_actors.kv.testing import memory_store
-from tests.support.kv import durable
-from tests.support.kv.differential import oracle
-from tests.support.kv.differential.fingerprint import fingerprint
-from tests.support.kv.differential.loop import SteppedLoop
-from tests.support.kv.differential.oracle import Call, Carried, Epoch, Idle, Tick
-from tests.support.kv.differential.subjects import Subject
+from tests.support.addons import durable
+from tests.support.addons.differential import oracle
+from tests.support.addons.differential.fingerprint import fingerprint
+from tests.support.addons.differential.loop import SteppedLoop
+from tests.support.addons.differential.oracle import Call, Carried, Epoch, Idle, Tick
+from tests.support.addons.differential.subjects import Subject
 
 OPEN_CALLS_MAX: Final = 4
 """The oracle tries all orders of the open calls."""

@@ -30,9 +30,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from tests.support.kv.differential.fingerprint import fingerprint, handed_over, state_of
-from tests.support.kv.differential.loop import SteppedLoop
-from tests.support.kv.differential.subjects import Subject
+from tests.support.addons.differential.fingerprint import fingerprint, handed_over, state_of
+from tests.support.addons.differential.loop import SteppedLoop
+from tests.support.addons.differential.subjects import Subject
 
 INTERRUPTED: Final = ("interrupted",)
 NOT_DONE: Final = ("not done",)

@@ -9,8 +9,8 @@ from functools import cached_property
 from typing import Any, Final
 
 from raft_actors import kv
-from tests.support.kv.differential import classes, values
-from tests.support.kv.differential.fingerprint import PlainList, PlainTable, state_of
+from tests.support.addons.differential import classes, values
+from tests.support.addons.differential.fingerprint import PlainList, PlainTable, state_of
 
 VALUES: Final[Mapping[str, list[Any]]] = {
     "key": ["a", "b", "c"],

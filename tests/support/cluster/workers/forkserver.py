@@ -13,7 +13,7 @@ waits until the fork exits.
 from __future__ import annotations
 
 import gc
-import importlib.util
+import importlib
 import marshal
 import os
 import runpy
@@ -32,6 +32,8 @@ LOADED = (
     "raft_actors.kv.server.actor",
     "raft_actors.kv.lifecycle",
     "raft_actors.kv.recipes.transaction",
+    "raft_actors.addons.durable_actors.decorator",
+    "raft_actors.addons.durable_actors.entities.caller.ray_route",
     # A worker imports these while it starts or exits.
     "concurrent.futures.thread",
     "pkgutil",
@@ -39,7 +41,6 @@ LOADED = (
     "ray._private.arrow_serialization",
     "ray.dag.compiled_dag_node",
 )
-DURABLE_ACTORS = "raft_actors.addons.durable_actors"
 
 
 def serve(address: str) -> list[str]:
@@ -90,9 +91,6 @@ def load(environment: dict[str, str]) -> None:
     ray.actor.ActorClassID = UrandomClassID
     for name in LOADED:
         importlib.import_module(name)
-    if importlib.util.find_spec(DURABLE_ACTORS):  # the copy of tests/store_alone.py has none
-        for name in ("decorator", "entities.caller.ray_route"):
-            importlib.import_module(f"{DURABLE_ACTORS}.{name}")
     ray.actor.ActorClassID = ray.ActorClassID
     gc.freeze()
     gc.enable()

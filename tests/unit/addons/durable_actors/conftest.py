@@ -16,7 +16,7 @@ from raft_actors.kv import stand_ins
 from raft_actors.kv.calls import Calls
 from raft_actors.kv.pickling import type_rules
 from raft_actors.kv.recipes import renewal
-from tests.support.kv.durable import DurableRig, LeaseClock, PlayedProcess
+from tests.support.addons.durable import DurableRig, LeaseClock, PlayedProcess
 from tests.support.kv.watched import WatchedServers
 
 

@@ -32,7 +32,7 @@ from raft_actors.addons.durable_actors.scheduling.arguments import copy_argument
 from raft_actors.addons.durable_actors.state.changes import entries
 from raft_actors.addons.durable_actors.state.objects.kinds import is_constant
 from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
-from tests.support.kv.durable import DurableRig, live, on_a_loop, settle
+from tests.support.addons.durable import DurableRig, live, on_a_loop, settle
 
 pytestmark = pytest.mark.usefixtures("rig")
 

@@ -23,8 +23,8 @@ from raft_actors.addons.durable_actors.commit.staging import apply_changes
 from raft_actors.addons.durable_actors.state.changes import chunks, packing, pages
 from raft_actors.addons.durable_actors.state.changes.pieces import PieceFile, same_bytes
 from raft_actors.addons.durable_actors.store import unreserved
-from tests.support.kv.boxes import box
-from tests.support.kv.durable import DurableRig, full, passes
+from tests.support.addons.boxes import box
+from tests.support.addons.durable import DurableRig, full, passes
 
 PLACES = pytest.mark.parametrize("place", ["attribute", "entry"])
 MANIFEST = ".durable/actors/it"

@@ -24,7 +24,7 @@ from raft_actors.addons.durable_actors.store import EncodedCommit, unreserved
 from raft_actors.kv.errors import ValueUnreadable
 from raft_actors.kv.server import keyspace, machine
 from raft_actors.kv.testing import ManualClock, memory_store
-from tests.support.kv.durable import Fault, answer_lost, passes, request_lost
+from tests.support.addons.durable import Fault, answer_lost, passes, request_lost
 from tests.support.kv.waiters import LONG_S
 
 ANN = ".entities/chats/ann"

@@ -1,7 +1,7 @@
 """Overlapping calls of a durable actor: whose changes a commit holds, and what a rejected commit undoes.
 
 The tests run without Ray, and a second object of a class plays a restart. `call(id, method)` and `begin(id, method)`
-make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/kv/durable.py).
+make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/addons/durable.py).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raft_actors.addons.durable_actors.commit import live as live_module
 from raft_actors.addons.durable_actors.scheduling import mutex
 from raft_actors.addons.durable_actors.scheduling.waiting import BackgroundThread
 from raft_actors.addons.durable_actors.state.objects.primitives import PrimitiveReducer
-from tests.support.kv.durable import (
+from tests.support.addons.durable import (
     DurableRig,
     Exited,
     Gate,

@@ -1,6 +1,7 @@
 """`kv.admin.copy_durable`, with crashes, starts, deletions and calls before each of its requests.
 
-The tests run without Ray (tests/support/kv/durable.py). `copy` takes a function that runs before each of its requests.
+The tests run without Ray (tests/support/addons/durable.py). `copy` takes a function that runs before each of its
+requests.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from raft_actors.addons.durable_actors.process import ray_process
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.testing import ManualClock, memory_store
 from tests.support import error_cases
-from tests.support.kv import durable_errors
-from tests.support.kv.durable import DurableRig, Exited, after, answer_lost, call, die, passes
+from tests.support.addons import durable_errors
+from tests.support.addons.durable import DurableRig, Exited, after, answer_lost, call, die, passes
 from tests.support.kv.watched import WatchedServers
 
 pytestmark = pytest.mark.usefixtures("rig")

@@ -1,6 +1,6 @@
 """A durable class gives the results of the plain class, whenever it crashes.
 
-The rules are in tests/support/kv/differential/oracle.py. `make campaign NAME=durable-differential` runs many more
+The rules are in tests/support/addons/differential/oracle.py. `make campaign NAME=durable-differential` runs many more
 scripts, and other ones each time.
 """
 
@@ -19,12 +19,12 @@ from hypothesis import strategies as st
 
 from raft_actors.addons.durable_actors.commit import staging
 from raft_actors.addons.durable_actors.state.changes import entries, outside_holders
-from tests.support.kv import diffs
-from tests.support.kv.differential.driver import FAULTS, WAYS, Crash, Fault, Send, Step, history_of, scripts
-from tests.support.kv.differential.fingerprint import fingerprint
-from tests.support.kv.differential.oracle import INTERRUPTED, NOT_DONE, Call, Epoch, Idle, Tick, check, returned
-from tests.support.kv.differential.subjects import SUBJECTS, Subject
-from tests.support.kv.differential.values import VALUE_CLASSES
+from tests.support.addons import diffs
+from tests.support.addons.differential.driver import FAULTS, WAYS, Crash, Fault, Send, Step, history_of, scripts
+from tests.support.addons.differential.fingerprint import fingerprint
+from tests.support.addons.differential.oracle import INTERRUPTED, NOT_DONE, Call, Epoch, Idle, Tick, check, returned
+from tests.support.addons.differential.subjects import SUBJECTS, Subject
+from tests.support.addons.differential.values import VALUE_CLASSES
 
 LONG_RUN = int(os.environ.get("DIFFERENTIAL_SCRIPTS", "0"))
 """Scripts for each sync class; 0: the short run."""

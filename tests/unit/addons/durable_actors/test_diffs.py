@@ -24,8 +24,8 @@ from raft_actors.addons.durable_actors.state.changes.diffs.edits import apply_ed
 from raft_actors.addons.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.addons.durable_actors.store import unreserved
-from tests.support.kv import diffs
-from tests.support.kv.durable import DurableRig
+from tests.support.addons import diffs
+from tests.support.addons.durable import DurableRig
 
 LARGE = tracking.ITEMS_MIN
 

@@ -1,6 +1,6 @@
 """The warnings about what a crash would break: each comes once, and its cure silences it and gives the plain result.
 
-The tests run without Ray. tests/integration/cluster/test_durable_methods.py kills the cured classes.
+The tests run without Ray. tests/integration/addons/test_durable_methods.py kills the cured classes.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from raft_actors import kv
 from raft_actors.addons.durable_actors.calls import watchdog
 from raft_actors.addons.durable_actors.process import advice
 from raft_actors.addons.durable_actors.scheduling import mutex
-from tests.support.kv import advised
-from tests.support.kv.advised import block_until, durable, is_reached, warnings
-from tests.support.kv.durable import begin, live, on_a_loop, settle
+from tests.support.addons import advised
+from tests.support.addons.advised import block_until, durable, is_reached, warnings
+from tests.support.addons.durable import begin, live, on_a_loop, settle
 from tests.support.kv.waiters import LONG_S, until
 
 pytestmark = pytest.mark.usefixtures("rig")

@@ -47,7 +47,7 @@ from raft_actors.analysis.frames import is_of_actors
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.testing import ManualClock
 from raft_actors.recording.writer import RunFacts, RunWriter
-from tests.support.kv.durable import on_a_loop
+from tests.support.addons.durable import on_a_loop
 from tests.support.kv.recorded import recording_into
 from tests.support.kv.waiters import LONG_S, until
 

@@ -1,6 +1,6 @@
 """What a deletion of an entity does to the store, also under faults, and what `prune` counts as a change.
 
-tests/integration/cluster/test_life_cycle.py has what callers see, in memory and on Ray.
+tests/integration/addons/test_life_cycle.py has what callers see, in memory and on Ray.
 """
 
 from __future__ import annotations

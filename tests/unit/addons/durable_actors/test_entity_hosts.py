@@ -52,7 +52,7 @@ from raft_actors.addons.durable_actors.scheduling import pool
 from raft_actors.addons.durable_actors.start import holders, loading, starting
 from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.recording.writer import RunFacts, RunWriter
-from tests.support.kv.durable import (
+from tests.support.addons.durable import (
     DurableRig,
     Exited,
     Fault,

@@ -1,6 +1,6 @@
 """A pending `ObjectRef` keeps its entity in a replaced host. A dict stands in for Ray's object store.
 
-tests/integration/cluster/test_life_cycle.py has the same with a real task.
+tests/integration/addons/test_life_cycle.py has the same with a real task.
 """
 
 from __future__ import annotations

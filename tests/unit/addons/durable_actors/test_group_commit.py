@@ -1,7 +1,7 @@
 """Calls of a durable actor that end during a commit share the next one, and still take effect once each.
 
 The tests run without Ray, and a second object of a class plays a restart. `call(id, method)` and `begin(id, method)`
-make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/kv/durable.py).
+make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/addons/durable.py).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from tests.support.kv.durable import DurableRig, Gate, begin, call, down, live, on_a_loop, passes, queued, settle
+from tests.support.addons.durable import DurableRig, Gate, begin, call, down, live, on_a_loop, passes, queued, settle
 from tests.support.kv.waiters import LONG_S, until
 
 EVENTS: list[str] = []

@@ -20,10 +20,10 @@ from raft_actors.addons.durable_actors.commit import live as live_module
 from raft_actors.addons.durable_actors.commit.live import LiveObject
 from raft_actors.addons.durable_actors.entities.host import host
 from raft_actors.kv.testing import ManualClock, memory_store
-from tests.campaigns.storage.memory import tracing
-from tests.support.kv.advised import warnings
-from tests.support.kv.durable import DurableRig, live, on_a_loop, settle
+from tests.support.addons.advised import warnings
+from tests.support.addons.durable import DurableRig, live, on_a_loop, settle
 from tests.support.kv.waiters import LONG_S
+from tests.support.storage.memory import tracing
 
 GATE = threading.Event()
 WORKING = threading.Event()

@@ -19,8 +19,8 @@ from raft_actors.addons.durable_actors.start import cleanup
 from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.errors import RaftActorsError
 from raft_actors.network import ray_internals
-from tests.support.kv import durable_errors
-from tests.support.kv.durable import DurableRig, Exited, PlayedProcess, after, die
+from tests.support.addons import durable_errors
+from tests.support.addons.durable import DurableRig, Exited, PlayedProcess, after, die
 
 MANIFEST = ActorKeys("it").manifest
 

@@ -22,7 +22,7 @@ from raft_actors.addons.durable_actors.head import is_marked
 from raft_actors.addons.durable_actors.layout import ENTITIES, UNNAMED, ActorKeys
 from raft_actors.addons.durable_actors.start import cleanup
 from raft_actors.addons.durable_actors.store import unreserved
-from tests.support.kv.durable import (
+from tests.support.addons.durable import (
     DurableRig,
     Exited,
     Gate,

@@ -1,7 +1,7 @@
 """A durable actor with a state, a change or a result above the store's size limits, and with a full store.
 
 The tests run without Ray, and a second object of a class plays a restart. `call(id, method)` and `begin(id, method)`
-make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/kv/durable.py).
+make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/addons/durable.py).
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from raft_actors.addons.durable_actors.commit import large_calls, remembered_cal
 from raft_actors.addons.durable_actors.layout import FALLBACK, MANIFESTS, ActorKeys
 from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.kv.server import keyspace
-from tests.support.kv import diffs
-from tests.support.kv.durable import DurableRig, Exited, Fault, after, answer_lost, call, die, down, live, passes
+from tests.support.addons import diffs
+from tests.support.addons.durable import DurableRig, Exited, Fault, after, answer_lost, call, die, down, live, passes
 
 pytestmark = pytest.mark.usefixtures("rig")
 

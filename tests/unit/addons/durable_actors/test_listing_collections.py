@@ -28,7 +28,7 @@ from raft_actors.addons.durable_actors.messages.stored import (
 )
 from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.recording.schema import CALL_PHASES
-from tests.support.kv.durable import DurableRig
+from tests.support.addons.durable import DurableRig
 
 IDS = [f"user {number}" for number in range(9)]
 NOTES = ActorNotes({}, {"name": LoggedWarning(time.time(), "a warning", is_event=False)})

@@ -32,7 +32,7 @@ from raft_actors.addons.durable_actors.state.changes import entries, entry_cost,
 from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.addons.durable_actors.table import UnreadEntry
 from raft_actors.kv.pickling import classes
-from tests.support.kv.durable import DurableRig, call, live, on_a_loop, settle
+from tests.support.addons.durable import DurableRig, call, live, on_a_loop, settle
 
 pytestmark = pytest.mark.usefixtures("rig")
 

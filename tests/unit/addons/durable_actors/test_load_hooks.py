@@ -22,8 +22,8 @@ import pytest
 from raft_actors import kv
 from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv import cpython
-from tests.support.kv import diffs
-from tests.support.kv.durable import DurableRig, live
+from tests.support.addons import diffs
+from tests.support.addons.durable import DurableRig, live
 
 pytestmark = pytest.mark.usefixtures("rig")
 

@@ -17,7 +17,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.addons.durable_actors.state.objects.parts import saved_parts
 from raft_actors.addons.durable_actors.state.warnings import differences, id_keys, losses, module_globals
-from tests.support.kv.boxes import Sketch, box
+from tests.support.addons.boxes import Sketch, box
 
 pytestmark = pytest.mark.usefixtures("rig", "own_type_rules")
 

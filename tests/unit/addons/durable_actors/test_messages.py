@@ -1,4 +1,4 @@
-"""`kv.send` and `kv.cancel_timer`, without Ray (tests/support/kv/durable.py). `rig.clock` makes the messages due.
+"""`kv.send` and `kv.cancel_timer`, without Ray (tests/support/addons/durable.py). `rig.clock` makes the messages due.
 
 Messages between states use `Address` in place of an entity's method; test_entities.py has the real ones.
 """
@@ -48,7 +48,7 @@ from raft_actors.kv.recipes.subscription import Subscription
 from raft_actors.kv.server import change_log
 from raft_actors.kv.testing import ManualClock, clock, memory_store
 from raft_actors.network import disconnecting
-from tests.support.kv.durable import (
+from tests.support.addons.durable import (
     DurableRig,
     Exited,
     Gate,

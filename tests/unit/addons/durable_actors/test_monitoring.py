@@ -1,6 +1,7 @@
 """What an operator sees of durable actors: the listing, the notes, crash loops and metrics, without Ray.
 
-A second object of a class plays a restart, or a new actor after `rig.actor` has changed (tests/support/kv/durable.py).
+A second object of a class plays a restart, or a new actor after `rig.actor` has changed
+(tests/support/addons/durable.py).
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
 from raft_actors.kv.protocol import commands
 from raft_actors.network import ray_internals
-from tests.support.kv.advised import durable
-from tests.support.kv.durable import DurableRig, PlayedProcess, after, down, full, live
+from tests.support.addons.advised import durable
+from tests.support.addons.durable import DurableRig, PlayedProcess, after, down, full, live
 from tests.support.kv.waiters import LONG_S
 
 KEYS = ActorKeys("it")

@@ -1,7 +1,7 @@
 """A durable actor's call takes effect once, despite repeats, lost replies, outages, rival instances and restores.
 
 The tests run without Ray, and a second object of a class plays a restart. `call(id, method)` and `begin(id, method)`
-make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/kv/durable.py).
+make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/addons/durable.py).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv import discovery
 from raft_actors.kv.protocol.requests import Requests
 from tests.support import error_cases
-from tests.support.kv.durable import (
+from tests.support.addons.durable import (
     Delayed,
     DurableRig,
     Exited,

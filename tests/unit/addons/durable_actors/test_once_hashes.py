@@ -15,7 +15,7 @@ from raft_actors.addons.durable_actors.commit.once_hashes import ONCE_TTL_S, OPE
 from raft_actors.addons.durable_actors.layout import DATA
 from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.kv.testing import ManualClock
-from tests.support.kv.durable import (
+from tests.support.addons.durable import (
     DurableRig,
     Exited,
     Fault,

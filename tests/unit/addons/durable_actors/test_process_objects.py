@@ -1,7 +1,7 @@
 """What a start does with the objects of `__init__`, and what a restart does with threads, tasks and their queues.
 
 Creating a second object of a class plays a restart. Children and `ObjectRef`s need Ray, and are tested in
-tests/integration/cluster/test_durable_objects.py.
+tests/integration/addons/test_durable_objects.py.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from raft_actors import kv
 from raft_actors.addons.durable_actors import cpython
 from raft_actors.addons.durable_actors.start import holders
 from raft_actors.addons.durable_actors.state.objects import kinds
-from tests.support.kv.durable import DurableRig, after, live, on_a_loop, settle
+from tests.support.addons.durable import DurableRig, after, live, on_a_loop, settle
 from tests.support.kv.waiters import LONG_S, until
 
 pytestmark = pytest.mark.usefixtures("rig")

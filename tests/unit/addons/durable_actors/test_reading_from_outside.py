@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from raft_actors import kv
-from tests.support.kv.differential.subjects import SUBJECTS, Subject
+from tests.support.addons.differential.subjects import SUBJECTS, Subject
 
 pytestmark = pytest.mark.usefixtures("rig")
 

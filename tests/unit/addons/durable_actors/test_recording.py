@@ -15,7 +15,7 @@ from raft_actors import analysis, kv
 from raft_actors.addons.durable_actors.monitoring.measuring import UNMEASURED
 from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunWriter
-from tests.support.kv.durable import DurableRig, after, answer_lost, begin, call, full, live, on_a_loop, settle
+from tests.support.addons.durable import DurableRig, after, answer_lost, begin, call, full, live, on_a_loop, settle
 from tests.support.kv.recorded import recording_into
 
 PAUSE_MS = 20

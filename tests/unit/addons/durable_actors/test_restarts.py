@@ -1,6 +1,7 @@
 """Crash loops, planned restarts, and the deletion of states that nothing can load again, without Ray.
 
-A second object of a class plays a restart, and `Exited` plays the death of the process (tests/support/kv/durable.py).
+A second object of a class plays a restart, and `Exited` plays the death of the process
+(tests/support/addons/durable.py).
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.errors import HeadUnreachable, UnknownStore
 from raft_actors.kv import discovery
 from raft_actors.kv.testing import memory_store
-from tests.support.kv.durable import DurableRig, Exited, PlayedProcess, begin, call, die, down, live, rays_subclass
+from tests.support.addons.durable import DurableRig, Exited, PlayedProcess, begin, call, die, down, live, rays_subclass
 from tests.support.kv.waiters import until
 
 

@@ -17,7 +17,19 @@ import pytest
 
 from raft_actors import ConfigError, kv
 from raft_actors.addons.durable_actors.scheduling import mutex
-from tests.support.kv.durable import DurableRig, Exited, begin, call, die, down, full, live, on_a_loop, passes, waiting
+from tests.support.addons.durable import (
+    DurableRig,
+    Exited,
+    begin,
+    call,
+    die,
+    down,
+    full,
+    live,
+    on_a_loop,
+    passes,
+    waiting,
+)
 from tests.support.kv.waiters import LONG_S, until
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("rig")]

@@ -22,9 +22,9 @@ from raft_actors.addons.durable_actors.state.objects import pandas_blocks
 from raft_actors.addons.durable_actors.state.objects.views import ViewReducer
 from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.kv.pickling import stored_names
-from tests.support.kv.boxes import box
-from tests.support.kv.durable import DurableRig
-from tests.support.kv.shared_memory import assert_writes_reach_the_same, executed
+from tests.support.addons.boxes import box
+from tests.support.addons.durable import DurableRig
+from tests.support.addons.shared_memory import assert_writes_reach_the_same, executed
 
 pytestmark = pytest.mark.usefixtures("rig")
 

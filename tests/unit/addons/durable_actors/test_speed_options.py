@@ -8,7 +8,7 @@ import pytest
 
 from raft_actors import ConfigError, kv
 from raft_actors.addons.durable_actors.calls import hints
-from tests.support.kv.durable import PlayedProcess
+from tests.support.addons.durable import PlayedProcess
 
 pytestmark = pytest.mark.usefixtures("rig")
 

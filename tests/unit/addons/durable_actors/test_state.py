@@ -32,8 +32,8 @@ from raft_actors.addons.durable_actors.process.interface import LocalProcess
 from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.testing import ManualClock
 from tests.support import error_cases
-from tests.support.kv import durable_errors
-from tests.support.kv.durable import on_a_loop, rays_subclass
+from tests.support.addons import durable_errors
+from tests.support.addons.durable import on_a_loop, rays_subclass
 from tests.support.kv.waiters import LONG_S
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("kv_store")]

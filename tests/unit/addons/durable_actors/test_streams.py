@@ -19,7 +19,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.addons.durable_actors.calls import streams
 from raft_actors.addons.durable_actors.process.ray_process import RayProcess, StreamFailed
-from tests.support.kv.durable import (
+from tests.support.addons.durable import (
     DurableRig,
     Exited,
     Gate,

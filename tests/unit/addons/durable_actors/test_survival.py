@@ -27,7 +27,7 @@ from raft_actors.addons.durable_actors.survival.values import (
     outline,
 )
 from raft_actors.addons.durable_actors.survival.verdict import CrashTest, ScenarioRun, sample_points
-from tests.support.kv.crash_subjects import Tracker, five_calls
+from tests.support.addons.crash_subjects import Tracker, five_calls
 
 pytestmark = pytest.mark.quick
 

@@ -1,7 +1,7 @@
 """What was saved comes back: from an attribute, a table, a key and a queue, also under a new release of its class.
 
-The tests run without Ray, and a second object of a class plays a restart. tests/integration/pickles has the tests with
-large libraries.
+The tests run without Ray, and a second object of a class plays a restart. tests/integration/addons/pickles has the
+tests with large libraries.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from raft_actors import kv
 from raft_actors.addons.durable_actors.scheduling.copies import pickled_copy
 from raft_actors.kv.pickling import pickles, type_rules
 from raft_actors.kv.protocol import values
-from tests.support.kv.boxes import Sketch, box
-from tests.support.kv.durable import DurableRig, passes
+from tests.support.addons.boxes import Sketch, box
+from tests.support.addons.durable import DurableRig, passes
 from tests.support.repository.blocks import DOCS, each_block
 
 pytestmark = pytest.mark.usefixtures("rig", "own_type_rules")
@@ -343,7 +343,7 @@ def test_missing_classes_hide_no_other_attribute(store: kv.Client, release: Rele
 # -- the user's rules -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("cls", [Sketch, "tests.support.kv.boxes.Sketch"])
+@pytest.mark.parametrize("cls", [Sketch, "tests.support.addons.boxes.Sketch"])
 def test_a_rule_saves_what_the_own_pickle_loses(save: Save, cls: Any) -> None:
     assert reloaded(Sketch([1])).counts == []
     kv.register_types(kv.TypeRule(cls, save=lambda sketch: sketch.counts, load=Sketch))

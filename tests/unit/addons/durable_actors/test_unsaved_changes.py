@@ -16,7 +16,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.errors import TypeMismatch
-from tests.support.kv.durable import DurableRig, Exited, answer_lost, die, full, on_a_loop
+from tests.support.addons.durable import DurableRig, Exited, answer_lost, die, full, on_a_loop
 from tests.support.kv.waiters import LONG_S
 
 pytestmark = pytest.mark.quick

@@ -1,7 +1,7 @@
 """A durable actor's stored state under a new version of its class or of this package, and deleting that state.
 
 The tests run without Ray, and a second object of a class plays a restart. `call(id, method)` and `begin(id, method)`
-make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/kv/durable.py).
+make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/addons/durable.py).
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from raft_actors.addons.durable_actors.errors import MigrationFailed
 from raft_actors.addons.durable_actors.process import ray_objects, ray_process
 from raft_actors.addons.durable_actors.store import unreserved
 from tests.support import error_cases
-from tests.support.kv import durable_errors
-from tests.support.kv.durable import DurableRig, Exited, PlayedProcess, after, call, die, passes
+from tests.support.addons import durable_errors
+from tests.support.addons.durable import DurableRig, Exited, PlayedProcess, after, call, die, passes
 
 pytestmark = pytest.mark.usefixtures("rig")
 

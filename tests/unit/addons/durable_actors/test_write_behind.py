@@ -28,7 +28,7 @@ from raft_actors.addons.durable_actors.wrapping import ray_methods
 from raft_actors.addons.durable_actors.wrapping.wrappers import instance_of
 from raft_actors.addons.durable_actors.write_behind import answering_early, deferring
 from raft_actors.kv.calls import run
-from tests.support.kv.durable import (
+from tests.support.addons.durable import (
     DurableRig,
     Exited,
     Gate,

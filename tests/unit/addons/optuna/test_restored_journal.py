@@ -26,11 +26,6 @@ pytestmark = pytest.mark.quick
 
 
 @pytest.fixture
-def servers() -> WatchedServers:
-    return WatchedServers()
-
-
-@pytest.fixture
 def store(servers: WatchedServers) -> Iterator[kv.Client]:
     with kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers)) as given:
         given.put("first", 1)

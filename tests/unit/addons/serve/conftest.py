@@ -10,7 +10,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.addons.serve import consumer, processing
-from tests.support.kv.tasks import App
+from tests.support.addons.tasks import App
 from tests.support.kv.waiters import LONG_S
 from tests.support.process_threads import end_the_loop_of_blocking_calls
 

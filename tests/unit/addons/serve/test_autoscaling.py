@@ -15,7 +15,7 @@ from raft_actors import UnknownStore, kv
 from raft_actors.addons.serve import autoscaling
 from raft_actors.kv.testing import ManualClock
 from raft_actors.serve import QueueLengthPolicy
-from tests.support.kv.tasks import App, Gate
+from tests.support.addons.tasks import App, Gate
 from tests.support.kv.waiters import LONG_S, until
 
 pytestmark = pytest.mark.quick

@@ -16,7 +16,7 @@ from raft_actors import kv
 from raft_actors.addons.serve import batches, processing
 from raft_actors.addons.serve.blocking import run_blocking
 from raft_actors.kv.testing import ManualClock
-from tests.support.kv.tasks import App, Gate
+from tests.support.addons.tasks import App, Gate
 from tests.support.kv.waiters import LONG_S, until
 
 pytestmark = pytest.mark.quick

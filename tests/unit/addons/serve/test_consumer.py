@@ -17,7 +17,7 @@ from raft_actors import UnknownStore, kv
 from raft_actors.addons.serve import replica
 from raft_actors.errors import DaemonFailed
 from raft_actors.kv.testing import ManualClock
-from tests.support.kv.tasks import EXPIRY_S, App, Gate, behind_a_decorator
+from tests.support.addons.tasks import EXPIRY_S, App, Gate, behind_a_decorator
 from tests.support.kv.waiters import LONG_S, until
 
 pytestmark = pytest.mark.quick

@@ -27,9 +27,9 @@ from raft_actors.kv import testing
 from raft_actors.kv.testing import ManualClock
 from raft_actors.kv.testing.group import MemoryGroup
 from tests.support import error_cases
-from tests.support.kv import task_errors
+from tests.support.addons import task_errors
+from tests.support.addons.tasks import EXPIRY_S, App, Gate, behind_a_decorator
 from tests.support.kv.pickles import OnlyItsWriterReads
-from tests.support.kv.tasks import EXPIRY_S, App, Gate, behind_a_decorator
 from tests.support.kv.waiters import LONG_S, until
 
 Apps = Callable[..., App]

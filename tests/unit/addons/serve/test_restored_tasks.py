@@ -13,14 +13,9 @@ import pytest
 from raft_actors import kv
 from raft_actors.addons.serve import consumer
 from raft_actors.client.sender import GroupClient
-from tests.support.kv.tasks import App, Gate
+from tests.support.addons.tasks import App, Gate
 from tests.support.kv.waiters import LONG_S, recreate, restore, until
 from tests.support.kv.watched import WatchedServers
-
-
-@pytest.fixture
-def servers() -> WatchedServers:
-    return WatchedServers()
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from raft_actors.addons.serve.tasks import TASKS_AT_ONCE_MAX
 from raft_actors.kv.cli.input_files import UNPICKLED_PREFIXES
 from raft_actors.kv.testing import ManualClock
 from tests.support import error_cases
-from tests.support.kv.tasks import App
+from tests.support.addons.tasks import App
 from tests.support.kv.waiters import LONG_S
 
 pytestmark = pytest.mark.quick

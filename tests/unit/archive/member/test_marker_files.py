@@ -16,7 +16,7 @@ from raft_actors.peer.environment import PeerOptions
 from raft_actors.storage import directory, starts
 from raft_actors.storage.inspection import member_path
 from raft_actors.storage.wal import FileStorage
-from tests.simulation.rig.disks import GROUP
+from tests.support.storage.disks import GROUP
 from tests.unit.peer.node import ONE
 
 pytestmark = pytest.mark.quick

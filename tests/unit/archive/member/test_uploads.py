@@ -34,8 +34,8 @@ from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import AwaitingFirstSnapshot, Epoch, ShuttingDown, Started
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.simulation.member.memory_storage import MemorySnapshot, MemoryStorage
-from tests.simulation.rig.disks import GROUP, directory_id
 from tests.support.peer.running import LONG_S, QUICK, Application, wait_for
+from tests.support.storage.disks import GROUP, directory_id
 from tests.unit.peer.node import ATTACH, ONE, Node, error_of, genesis, runtime_of, wait_for_state
 
 CONFIG = replace(

@@ -33,8 +33,8 @@ from raft_actors.kv.pickling import pickles, type_rules
 from raft_actors.kv.protocol import values
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 from raft_actors.kv.protocol.values import DEPTH_MAX, LOGGED_MAX, _log_pickled, decode, encode
-from tests.campaigns.values import damaged, exactly, random_array, random_list
 from tests.support import error_cases
+from tests.support.kv.random_values import damaged, exactly, random_array, random_list
 from tests.support.strategies import CHARACTERS
 
 MIB = 1024 * 1024
@@ -371,7 +371,7 @@ class TestQuickWaysChangeNothing:
 
     @pytest.mark.long
     def test_a_list_is_coded_as_if_element_by_element(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr("tests.campaigns.values.LONG_LENGTHS", (1536,))
+        monkeypatch.setattr("tests.support.kv.random_values.LONG_LENGTHS", (1536,))
         rng, outcomes = random.Random(1), set()
         for _ in range(400):
             value = random_list(rng)

@@ -25,8 +25,8 @@ from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.results import decode_committed
 from raft_actors.kv.protocol.values import decode
 from raft_actors.kv.server import equality
-from tests.campaigns.values import damaged
 from tests.support import error_cases
+from tests.support.kv.random_values import damaged
 from tests.support.kv.store import GENEROUS, Store, to_encoded
 
 DEPTH_MAX = 64

@@ -23,9 +23,8 @@ from raft_actors.kv.server import leases
 from raft_actors.kv.server.machine import DUE_WORK_MAX
 from raft_actors.kv.server.queue_entries import EntryState
 from raft_actors.kv.server.queues import DUE_WORK, RESERVATION_MS
-from tests.benchmarks.queues import log_bytes_per_item
 from tests.support import error_cases
-from tests.support.kv.queues import OVER_MS, QueueStore, enqueue_of, value_of
+from tests.support.kv.queues import OVER_MS, QueueStore, enqueue_of, log_bytes_per_item, value_of
 
 pytestmark = pytest.mark.cpu_only
 

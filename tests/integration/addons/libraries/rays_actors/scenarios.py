@@ -15,7 +15,7 @@ from ray.train.v2._internal.data_integration.interfaces import DatasetShardMetad
 from ray.train.v2._internal.state.schema import RunStatus, TrainRun
 from ray.tune.trainable.function_trainable import FunctionTrainable
 
-from tests.integration.libraries.rays_actors.trial import ANSWER_S, Trial, happens, soon
+from tests.integration.addons.libraries.rays_actors.trial import ANSWER_S, Trial, happens, soon
 from tests.support.cluster.world import eventually
 
 # -- Ray Data ---------------------------------------------------------------------------------------------------------

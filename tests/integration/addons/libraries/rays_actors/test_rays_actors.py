@@ -18,8 +18,8 @@ import ray
 pytest.importorskip("ray.serve")
 
 from raft_actors import kv
-from tests.integration.libraries.rays_actors import cures, scenarios
-from tests.integration.libraries.rays_actors.trial import Trial
+from tests.integration.addons.libraries.rays_actors import cures, scenarios
+from tests.integration.addons.libraries.rays_actors.trial import Trial
 
 pytestmark = [
     pytest.mark.libraries,

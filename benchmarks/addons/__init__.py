@@ -1,0 +1,1 @@
+"""The benchmarks of durable actors, entities and Serve tasks."""

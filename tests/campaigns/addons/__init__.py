@@ -1,0 +1,1 @@
+"""The campaigns of durable actors and entities."""

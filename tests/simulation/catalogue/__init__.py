@@ -1,0 +1,1 @@
+"""Plays the rows of tests/support/catalogue in the simulation."""

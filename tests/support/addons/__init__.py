@@ -1,0 +1,1 @@
+"""Rigs and example classes for the tests of durable actors and Serve tasks."""

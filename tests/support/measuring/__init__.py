@@ -1,0 +1,1 @@
+"""What campaigns and benchmarks share: temporary stores, load generators, and figures with targets."""
