@@ -116,3 +116,28 @@ class TestALeader:
         assert rejection_causes(peer, WriteClass.EXEMPT) == ["short", "short"]
         assert peer.state.leading is not None
         assert peer.state.leading.progress[directory(1)].free_space == SHORT
+
+    def test_log_time_stands_still_while_no_majority_has_space_for_a_delete(self) -> None:
+        """Renewals may be rejected then, so no lease may expire. The time is not made up later."""
+        peer = steady_state_leader()
+        for member in (1, 2):
+            report(peer, member, NONE)
+        peer.wait(100).beat()
+        assert peer.state.log_time_ms == 0
+        report(peer, 1, SHORT)
+        peer.wait(30).beat()
+        assert peer.state.log_time_ms == 30
+
+    @pytest.mark.parametrize(
+        ("own", "of_followers", "appended"),
+        [(NONE, None, 0), (None, NONE, 0), (SHORT, SHORT, 1)],
+        ids=["the leader is full", "the followers are full", "all have space for a delete"],
+    )
+    def test_an_entry_that_is_due_needs_space_on_the_leader_and_on_a_majority(
+        self, own: FreeSpace | None, of_followers: FreeSpace | None, appended: int
+    ) -> None:
+        peer = with_free_space(steady_state_leader(), own)
+        for member in (1, 2):
+            report(peer, member, of_followers)
+        peer.beat(entry_due_ms=0)
+        assert peer.state.log.last.index == appended

@@ -258,3 +258,10 @@ class TestAState:
         break_it(peer)
         with pytest.raises(AssertionError, match=sentence):
             check_state(peer.state)
+
+    def test_a_limited_check_covers_exactly_the_newest_entries(self) -> None:
+        peer = some_follower()
+        entries(peer, (0, entry(2, 1)))
+        check_state(peer.state, entries_max=2)
+        with pytest.raises(AssertionError, match="terms fall along the log"):
+            check_state(peer.state, entries_max=3)

@@ -154,6 +154,13 @@ class TestConflict:
     def test_first_conflict(self, terms: tuple[int, ...], held: int) -> None:
         assert Log(log_of(1, 1, 2)).first_conflict(log_of(*terms)) == held
 
+    def test_an_entry_with_a_cached_encoding_is_still_the_same_entry(self) -> None:
+        """Log Matching (Fig. 3) compares entries, whether or not a member has encoded them yet."""
+        encoded = entry(1, 1)
+        encoded.keep_head(b"header")
+        assert encoded.head == b"header"
+        assert encoded == entry(1, 1)
+
     @pytest.mark.long
     @given(logs=two_logs(), first=st.integers(1, 40), count=st.integers(0, 12))
     def test_first_conflict_agrees_with_a_naive_comparison(

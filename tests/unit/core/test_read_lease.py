@@ -194,6 +194,13 @@ class TestHolderLearnsFirst:
         peer.do(HolderApplied(now_ms=peer.now_ms, index=2))
         assert announced(peer) == 2
 
+    def test_without_a_lease_a_lagging_server_delays_no_announcement(self) -> None:
+        peer = steady_state_leader()
+        peer.propose()
+        assert replicated(peer) == 1
+        assert peer.do(HolderApplied(now_ms=peer.now_ms, index=0)) == []
+        assert announced(peer) == 1
+
     def test_a_silent_holder_delays_the_announcement_until_the_lease_ends(self, peer: Peer) -> None:
         assert announced(peer.wait(WAIT_MS - 1)) == 1
         peer.wait(1).beat()

@@ -171,6 +171,15 @@ class TestMovesAndAnnotations:
     def test_the_two_slots_of_a_move_count_as_one(self, preferred: MemberId | None, slots: list[int]) -> None:
         assert after(move(1, 3), move(2, 4)).slots(preferred) == slots
 
+    @pytest.mark.parametrize(
+        "moves",
+        [(Move(0, 4),), (Move(0, 0),), (Move(0, 1), Move(1, 2)), (Move(2, 3), Move(0, 1))],
+        ids=["an unlisted slot", "a slot to itself", "a slot in two moves", "unsorted"],
+    )
+    def test_a_configuration_pairs_only_its_own_slots_in_order_and_each_once(self, moves: tuple[Move, ...]) -> None:
+        with pytest.raises(ValueError, match="moves must be sorted, and name listed slots"):
+            replace(configuration(range(4)), moves=moves)
+
     def test_annotations_change_nothing_else_and_outlast_other_changes(self) -> None:
         note, others = Annotate(annotations=b"note"), (move(1, 3), add(3), promote(3), remove(1))
         assert after(note, *others) == replace(after(*others), annotations=b"note")

@@ -134,6 +134,12 @@ class TestSharedRounds:
         assert set(requests(effects, AppendEntries)) == {1, 2}
         assert confirmed(peer.accepted(1)) == [(2, 0)]
 
+    def test_a_read_that_is_abandoned_after_the_leader_stepped_down_is_answered_only_once(self) -> None:
+        peer = steady_state_leader()
+        peer.read(1)
+        assert only(peer.ask(RequestVote(term=9, last_entry=EntryId(9, 9))), ReadRejected).read_id == 1
+        assert peer.do(ReadAbandoned(now_ms=peer.now_ms, read_id=1)) == []
+
     def test_the_number_of_waiting_reads_is_bounded(self) -> None:
         peer = steady_state_leader(settings=replace(SETTINGS, reads_waiting_max=2))
         peer.read(1)

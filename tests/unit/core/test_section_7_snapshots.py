@@ -20,7 +20,7 @@ from raft_actors.core.effects import (
     SendReply,
     StateReplaced,
 )
-from raft_actors.core.events import CompactionRequested, ReleaseRequested
+from raft_actors.core.events import CompactionRequested, PeerStarted, ReleaseRequested
 from raft_actors.core.messages import AppendEntriesReply, InstallSnapshotReply
 from raft_actors.core.snapshotting import snapshot_of
 from raft_actors.core.types import GENESIS_ID, EntryId, Role
@@ -175,6 +175,15 @@ class TestSnapshotMetadata:
         peer = compacted_leader()
         assert snapshot_of(peer.state, EntryId(1, 10)) == snapshot(1, 10)
 
+    @pytest.mark.parametrize(
+        ("index", "placed"),
+        [(0, GENESIS_ID), (3, EntryId(1, 4)), (3, EntryId(1, -1))],
+        ids=["no entry", "a later configuration", "a configuration before the genesis"],
+    )
+    def test_a_snapshot_must_cover_an_entry_and_its_own_configuration(self, index, placed):
+        with pytest.raises(ValueError, match="a snapshot must cover at least one entry"):
+            snapshot(1, index, placed=placed)
+
 
 class TestAStart:
     """Recovery hands over the newest good snapshot and the log that continues it."""
@@ -194,6 +203,16 @@ class TestAStart:
         state = restored(taken=meta, base=EntryId(1, 1), log=log).state
         assert state.configurations.in_force == newer
         assert state.configurations.before == older
+
+    @pytest.mark.parametrize(
+        ("taken", "drops_covered", "base"), [(snapshot(1, 8), True, 8), (snapshot(1, 8), False, 0), (None, True, 0)]
+    )
+    def test_a_start_drops_entries_only_on_request_and_only_those_that_a_snapshot_covers(
+        self, taken, drops_covered, base
+    ):
+        peer = restored(taken=taken, log=TEN)
+        assert peer.do(PeerStarted(now_ms=peer.now_ms, drops_covered=drops_covered)) == [], "the files stay"
+        assert (peer.state.log.base.index, peer.state.log.last) == (base, EntryId(1, 10))
 
     def test_a_log_that_contradicts_the_snapshot_fails_an_assertion(self):
         with pytest.raises(AssertionError, match="a log from"):

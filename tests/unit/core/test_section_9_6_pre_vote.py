@@ -260,6 +260,13 @@ class TestReportOfADeadLeader:
         assert peer.end(1, start=1) == []
         assert not reply(peer.ask(ASK, 2), PreVoteReply).vote_granted
 
+    def test_the_end_of_an_unlisted_leader_starts_an_election_and_uses_no_memory(self) -> None:
+        """A lagging follower obeys a leader that its configuration does not list yet (dissertation §4.1)."""
+        peer = follower(log=LOG, leader=3)
+        assert only(peer.end(3, start=1), RestartElectionTimer).rank == 0
+        assert peer.state.leader_hint is None
+        assert not peer.state.ended_starts
+
     def test_the_end_of_its_next_process_is_believed(self) -> None:
         peer = follower(log=LOG)
         peer.end(1, start=1)

@@ -64,6 +64,16 @@ class TestAStandby:
         assert peer.state.leading is not None
         assert peer.state.leading.standbys is None, "an idle group needs no timer"
 
+    def test_the_leaders_timer_is_due_when_the_oldest_entry_has_waited_for_the_delay(self) -> None:
+        peer = steady()
+        leading, due_ms = peer.state.leading, peer.now_ms + DELAY_MS
+        assert leading is not None
+        peer.propose()
+        peer.wait(5).propose()
+        assert leading.timer_due_ms == due_ms
+        end_delay(peer)
+        assert leading.timer_due_ms is None
+
     def test_a_full_append_is_sent_without_delay(self) -> None:
         peer = steady()
         for _ in range(7):

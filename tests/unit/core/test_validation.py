@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raft_actors.core.effects import ChangeRejected, ChangeStarted, Dropped, DropReason, DropRequest, SendReply
-from raft_actors.core.entries import Command, Configuration, Entry, Noop
+from raft_actors.core.entries import COUNT_MAX, Command, Configuration, Entry, Noop
 from raft_actors.core.events import HelloReceived, ReplyReceived, RequestReceived
 from raft_actors.core.invariants import check_state
 from raft_actors.core.messages import (
@@ -126,6 +126,8 @@ class TestMalformed:
             append(2, EntryId(2, 4), (entry(3, 5),)),
             append(2, EntryId(2, 4), (entry(2, 5, stamp_ms=9), entry(2, 6, stamp_ms=8))),
             append(2, EntryId(2, 4), (entry(2, 5, stamp_ms=-1),)),
+            append(2, EntryId(2, 4), (entry(2, 5, stamp_ms=COUNT_MAX + 1),)),
+            append(2, EntryId(2, COUNT_MAX), (entry(2, COUNT_MAX + 1),)),
             append(2, EntryId(2, 4), (entry(2, 5, Configuration(members=())),)),
             append(2, EntryId(2, 4), (entry(2, 5, configuration((), learners=(1, 2))),)),
         ],
@@ -140,6 +142,8 @@ class TestMalformed:
             "an entry of a later term",
             "log time falls within",
             "log time falls against ours",
+            "log time could overflow",
+            "an index could overflow",
             "nobody is a member",
             "nobody is a voter",
         ],
