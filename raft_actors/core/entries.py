@@ -167,10 +167,10 @@ class Entry:
         match self.payload:
             case Command(data=data):
                 return ENTRY_OVERHEAD_BYTES + len(data)
-            case Configuration(members=members, annotations=annotations):
-                return ENTRY_OVERHEAD_BYTES + MEMBER_BYTES * len(members) + len(annotations)
             case Noop():
                 return ENTRY_OVERHEAD_BYTES
+            case configuration:
+                return ENTRY_OVERHEAD_BYTES + MEMBER_BYTES * len(configuration.members) + len(configuration.annotations)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
