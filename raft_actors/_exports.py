@@ -10,7 +10,7 @@ The library `lazy_loader` has the same design, but cannot export a name from out
 from __future__ import annotations
 
 import ast
-import importlib
+import importlib.util
 from collections.abc import Callable
 from functools import cache
 from typing import Any
@@ -23,17 +23,7 @@ def lazy_exports(namespace: dict[str, Any]) -> tuple[Callable[[str], object], Ca
     misspelled name, and one that saw a computed `__all__` would find no public names.
     """
     package = namespace["__name__"]
-    source = ast.parse(namespace["__loader__"].get_data(namespace["__file__"]))
-    # Maps each Name to its module, for every `from module import Name as Name` at the top level or directly in an `if`.
-    modules = {
-        alias.name: statement.module
-        for outer in source.body
-        for statement in (outer.body if isinstance(outer, ast.If) else [outer])
-        if isinstance(statement, ast.ImportFrom) and statement.module
-        for alias in statement.names
-        if alias.asname == alias.name
-    }
-
+    modules = exports_of(package)
     module_of = cache(lambda name: __import__(modules[name], fromlist=(name,)))
 
     def find(name: str) -> object:
@@ -44,3 +34,18 @@ def lazy_exports(namespace: dict[str, Any]) -> tuple[Callable[[str], object], Ca
         return getattr(module_of(name), name)
 
     return find, lambda: sorted(modules), sorted(modules)
+
+
+@cache
+def exports_of(package: str) -> dict[str, str]:
+    """Maps each Name to its module, for every `from module import Name as Name` at the top level or directly in an
+    `if`. Reads the package's source, and does not run it."""
+    spec: Any = importlib.util.find_spec(package)
+    return {
+        alias.name: statement.module
+        for outer in ast.parse(spec.loader.get_data(spec.origin)).body
+        for statement in (outer.body if isinstance(outer, ast.If) else [outer])
+        if isinstance(statement, ast.ImportFrom) and statement.module
+        for alias in statement.names
+        if alias.asname == alias.name
+    }

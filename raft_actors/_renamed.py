@@ -1,11 +1,13 @@
 """Translates the names in a stored pickle, if a later release has moved the function or class that a name means.
 
 For example, release 1.0.0 pickled a `kv.Table` as a call of `pickling._table`, which is now `stored_names.load_table`.
-Rows are only ever added here, because stored data stays readable.
+Releases up to 3.2 wrote such names, and a user's own pickler still does. Rows are only ever added here, because stored
+data stays readable. The store calls `current_name`, and `OldModules` serves a user's own `pickle.load`.
 """
 
-from __future__ import annotations
-
+import importlib
+from importlib.machinery import ModuleSpec
+from types import ModuleType
 from typing import Final
 
 _KV: Final = "raft_actors.kv."
@@ -17,11 +19,12 @@ _STORED_NAMES: Final = {
     (_DURABLE + "pickling", "_handle"): "load_handle",
     (_DURABLE + "primitives", "_blank"): "new_primitive",
 }
-"""The functions that are in kv/durable_actors/stored_names.py: the new name for the old module and name."""
+"""The functions that are in the stored_names.py of durable actors: the new name for the old module and name."""
 _MOVED: Final = {
     (_DURABLE + "wrappers", "target_of"): _DURABLE + "calls.methods",
     ("raft_actors.cluster.caller.group", "MemberStatus"): "raft_actors.cluster.caller.status",
     **{(_KV + "admin", name): _KV + "lifecycle" for name in ("Status", "membership", "shutdown", "start", "status")},
+    **{(_DURABLE + "errors", name): _KV + "errors" for name in ("ActorReplaced", "Interrupted")},
 }
 """The new module of each name that has left its old module on its own."""
 _RENAMED: Final = {("raft_actors.errors", "UnknownGroup"): "UnknownStore"}
@@ -49,16 +52,46 @@ _MODULES: Final = {
     "raft_actors.network.fault_plan": "raft_actors.faults.model.plan",
     "raft_actors.network.fault_rules": "raft_actors.faults.model.rules",
     "raft_actors.network.transit": "raft_actors.faults.model.transit",
+    **{
+        f"raft_actors.serve.{x}": f"raft_actors.addons.serve.{x}"
+        for x in ("adapter", "autoscaling", "config", "errors")
+    },
+    "raft_actors.optuna.journal": "raft_actors.addons.optuna.journal",
 }
 """The modules that have moved as a whole."""
+_PACKAGES: Final = {_DURABLE: "raft_actors.addons.durable_actors.", "raft_actors.application.": "raft_actors.server."}
+"""The packages that have moved as a whole, after the moves above."""
 
 
 def current_module(module: str) -> str:
-    return _MODULES.get(module, module)
+    path = _MODULES.get(module, module) + "."
+    for old, new in _PACKAGES.items():
+        if path.startswith(old):
+            path = new + path.removeprefix(old)
+    return path[:-1]
 
 
 def current_name(module: str, name: str) -> tuple[str, str]:
     """Returns the module and the name under which this release has the function or class."""
     if (module, name) in _STORED_NAMES:
-        return _DURABLE + "stored_names", _STORED_NAMES[module, name]
-    return _MOVED.get((module, name)) or current_module(module), _RENAMED.get((module, name), name)
+        module, name = _DURABLE + "stored_names", _STORED_NAMES[module, name]
+    return current_module(_MOVED.get((module, name), module)), _RENAMED.get((module, name), name)
+
+
+class OldModules:
+    """Imports a moved module as an empty package that forwards its names. This finder is the last in `sys.meta_path`,
+    so Python asks it only for modules that do not exist."""
+
+    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
+        return None if current_module(name) == name else ModuleSpec(name, self, is_package=True)  # type: ignore[arg-type]
+
+    def create_module(self, _: ModuleSpec) -> None:
+        """Asks for an ordinary module."""
+
+    def exec_module(self, old: ModuleType) -> None:
+        def forward(attribute: str) -> object:
+            module, name = current_name(old.__name__, attribute)
+            return getattr(importlib.import_module(module), name)
+
+        importlib.import_module(current_module(old.__name__))  # raises if that module does not exist either
+        vars(old)["__getattr__"] = forward

@@ -1,6 +1,6 @@
 """Pickles the values of the store and of durable actors, so that another job or a later release can load them.
 
-Start with pickles.py. kv/protocol/values.py and raft_actors/addons/durable_actors call its `dumps` and `loads`.
+Start with pickles.py. kv/protocol/values.py and durable actors call its `dumps` and `loads`.
 
 - pickles.py: the pickler and the unpickler, which store a class of the user's script by its name and its definition.
 - classes.py: finds the reader's class for a stored name. class_builder.py: loads a stored class definition.
@@ -9,7 +9,6 @@ Start with pickles.py. kv/protocol/values.py and raft_actors/addons/durable_acto
 - iterators.py: the rules for `itertools.count` and `cycle`, which Python no longer pickles.
 - bytecode.py: keeps another Python's code from running. generated_methods.py: replaces such code in a dataclass.
 - older_pythons.py: loads the standard library's objects whose pickles have changed.
-- stored_names.py: the functions that stored pickles call, which must never be renamed or moved.
-- renamed.py: translates the stored names of functions and classes that have moved.
+- stored_names.py: the functions that stored pickles call.
 - new_fields.py: gives a loaded object the defaults of the fields that its class has gained.
 """

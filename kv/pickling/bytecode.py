@@ -5,8 +5,6 @@ A pickle holds the bytecode of a lambda, of a script's function, and of the meth
 another number is *foreign*. `load_code` replaces it with a *stub*: code that raises `PythonMismatch` when it is called.
 The stub keeps the foreign code in a constant, and `reduce_code` stores that again. So nothing is lost if a value is
 read and written back, even if Ray has sent it to another process in between.
-
-Stored pickles name `load_code`: never rename or move it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Pickles `itertools.count` and `itertools.cycle`, as Python itself did up to 3.13, and rejects the others.
-
-Stored pickles name `load_cycle`: never rename or move it.
-"""
+"""Pickles `itertools.count` and `itertools.cycle`, as Python itself did up to 3.13, and rejects the others."""
 
 from __future__ import annotations
 

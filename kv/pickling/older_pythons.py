@@ -54,7 +54,6 @@ def find(module: str, name: str, import_: Callable[[str, str], Any]) -> Any:
 
 
 def reject_removed(name: str, *_: Any, **__: Any) -> NoReturn:
-    """Stored pickles may name this function: never rename or move it."""
     raise PythonMismatch(f"the value needs {name}, which only another version of Python has: write a new value")
 
 

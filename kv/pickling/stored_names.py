@@ -1,7 +1,7 @@
-"""The functions that pickles call when a rule has written them. Never rename or move one, or change its parameters.
+"""The functions that pickles call when a rule has written them. raft_actors/_stored_names.py lists them.
 
 For example, a subclass of `Counter` is pickled as a call of `new_object` and a call of `fill_container`, and every
-later release has to find both here. The rules are in type_rules.py.
+later release has to find both. The rules are in type_rules.py.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def fill_container(container: Any, saved: tuple[Any, list[Any], Any]) -> None:
         getattr(type(container), "__setstate__", set_attributes)(container, state)
 
 
-# -- NumPy, buffers and pandas (durable_actors/state/objects/views.py and pandas_blocks.py) ----------------------------
+# -- NumPy, buffers and pandas ----------------------------------------------------------------------------------------
 
 
 def fill_array(array: Any, saved: tuple[Any, bool]) -> None:

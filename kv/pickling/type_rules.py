@@ -2,7 +2,7 @@
 
 For example, the row for `torch.Tensor` adds the gradient to a tensor's pickle. A row names its class as text, so that
 this file imports no library, and covers the subclasses. pickles.py asks `reducers_of` about each object.
-raft_actors/addons/durable_actors/state/objects/kinds.py has the other fact about a type: whether its values can change.
+Durable actors keep, in their kinds.py, the other fact about a type: whether its values can change.
 """
 
 from __future__ import annotations

@@ -14,8 +14,7 @@ These processes share the rest:
     shipping/   brings the packages to the nodes that lack them
     *.py        the nodes, and the deadline and phases of a long call
 
-nodes.py and recorder.py cannot move into a folder. Stored pickles name the first, and Ray imports the second when a
-process looks up a running recorder, even one of an earlier release.
+recorder.py cannot move into a folder: Ray imports it to look up a running recorder, even one of an earlier release.
 """
 
 from __future__ import annotations

@@ -7,8 +7,14 @@ Example:
     study = optuna.create_study(study_name="search", storage=storage, load_if_exists=True)
 """
 
-from raft_actors.addons.optuna.journal import JournalBackend
-from raft_actors.errors import ConfigError, IncompatibleVersion, OperationError
-from raft_actors.kv.errors import HistoryGone
+from typing import TYPE_CHECKING
 
-__all__ = ["ConfigError", "HistoryGone", "IncompatibleVersion", "JournalBackend", "OperationError"]
+from raft_actors._exports import lazy_exports
+from raft_actors.addons.optuna.journal import JournalBackend as JournalBackend
+from raft_actors.errors import ConfigError as ConfigError
+from raft_actors.errors import IncompatibleVersion as IncompatibleVersion
+from raft_actors.errors import OperationError as OperationError
+from raft_actors.kv.errors import HistoryGone as HistoryGone
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__, __all__ = lazy_exports(globals())

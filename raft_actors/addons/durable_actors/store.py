@@ -154,7 +154,7 @@ __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
     "reject_mapped_array",  # an array in a file is no state
     "memory_of",  # fingerprints a tensor
     "references_of",  # finds the frames that share a block
-    # Stored pickles name these functions, so they cannot move here. They rebuild objects that share memory.
+    # Stored pickles call these functions, which rebuild objects that share memory.
     "new_array_view",  # a view of an array
     "new_buffer_view",  # a view of a buffer
     "fill_array",  # an array's items

@@ -1,7 +1,7 @@
-"""The functions that the stored pickles of durable actors call. Never rename or move one, or change its parameters.
+"""The functions that the stored pickles of durable actors call. Never rename one, or change its parameters.
 
 For example, an attribute that holds a `kv.Table` is pickled as the call `load_table(3)`, and every later release has to
-find that function here. kv/pickling/renamed.py has the names that release 1.0.0 wrote.
+find that function. raft_actors/_stored_names.py lists those that this release writes.
 
 The `load_` functions rebuild what a pickle cannot hold itself: the actor, tables and lists, `ObjectRef`s, the locks and
 queues of `__init__`, actor handles, placement groups, and the handles of stores. They learn about the load in progress

@@ -211,7 +211,7 @@ def test_plain_attributes_stay_readable_when_a_class_is_gone(
 
 
 def put_the_state_of_release_1_0_0(store: kv.Client) -> None:
-    """Python 3.11 wrote the file, whose pickles use every name of kv/pickling/renamed.py. Never write it again."""
+    """Python 3.11 wrote the file, whose pickles use every name of raft_actors/_renamed.py. Never write it again."""
     stored = json.loads(Path(__file__).with_name("state_of_1.0.0.json").read_text())
     unreserved(store).put_many({key: kv.types.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
 

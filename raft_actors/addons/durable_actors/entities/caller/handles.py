@@ -3,8 +3,7 @@
 Here `sessions` is an `Entities`, `sessions["ann"]` is an `Entity`, and its `say` is an `EntityMethod`. An entity is a
 durable object that is loaded by its id. The entities of a collection run in a few Ray actors, the hosts.
 
-A handle holds only names and its class's `allow_pickle`, so it can be pickled and saved in a state. Stored pickles name
-these classes, so if you move or rename one, add its old name to kv/pickling/renamed.py.
+A handle holds only names and its class's `allow_pickle`, so it can be pickled and saved in a state.
 
 Everything else is in the collection's route (entities/routes.py), of which `route_to` keeps one in each process. The
 route has the client of the store, and caches the plan: the key that names the hosts and lists the class's methods.

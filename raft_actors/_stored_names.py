@@ -1,0 +1,64 @@
+"""The private classes and functions that stored pickles name. Never rename or remove one, or change its parameters.
+
+stored.py reads this list as text, and nothing imports it. So a listed name can move to another module.
+"""
+
+from raft_actors.addons.durable_actors.calls.instance import DurableInstance as DurableInstance
+from raft_actors.addons.durable_actors.calls.methods import target_of as target_of
+from raft_actors.addons.durable_actors.errors import KeyChanged as KeyChanged
+from raft_actors.addons.durable_actors.errors import MapFailed as MapFailed
+from raft_actors.addons.durable_actors.errors import MigrationFailed as MigrationFailed
+from raft_actors.addons.durable_actors.errors import StateRejected as StateRejected
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking as Blocking
+from raft_actors.addons.durable_actors.scheduling.waiting import Suspending as Suspending
+from raft_actors.addons.durable_actors.settings import DurableSettings as DurableSettings
+from raft_actors.addons.durable_actors.settings import Method as Method
+from raft_actors.addons.durable_actors.stored_names import EndedTask as EndedTask
+from raft_actors.addons.durable_actors.stored_names import cancelled_future as cancelled_future
+from raft_actors.addons.durable_actors.stored_names import ended_thread as ended_thread
+from raft_actors.addons.durable_actors.stored_names import load_actor as load_actor
+from raft_actors.addons.durable_actors.stored_names import load_collection as load_collection
+from raft_actors.addons.durable_actors.stored_names import load_group as load_group
+from raft_actors.addons.durable_actors.stored_names import load_in_place as load_in_place
+from raft_actors.addons.durable_actors.stored_names import load_list as load_list
+from raft_actors.addons.durable_actors.stored_names import load_named_handle as load_named_handle
+from raft_actors.addons.durable_actors.stored_names import load_other_client as load_other_client
+from raft_actors.addons.durable_actors.stored_names import load_outcome as load_outcome
+from raft_actors.addons.durable_actors.stored_names import load_own_client as load_own_client
+from raft_actors.addons.durable_actors.stored_names import load_table as load_table
+from raft_actors.addons.durable_actors.stored_names import load_unnamed_handle as load_unnamed_handle
+from raft_actors.addons.durable_actors.stored_names import new_primitive as new_primitive
+from raft_actors.addons.durable_actors.wrapping.wrappers import _adapt_subclass as _adapt_subclass
+from raft_actors.addons.durable_actors.wrapping.wrappers import _is_facade as _is_facade
+from raft_actors.addons.durable_actors.wrapping.wrappers import _start as _start
+from raft_actors.cluster.caller.group import _connected as _connected
+from raft_actors.kv.calls import run as run
+from raft_actors.kv.client import _rebuild as _rebuild
+from raft_actors.kv.pickling.bytecode import load_code as load_code
+from raft_actors.kv.pickling.iterators import load_cycle as load_cycle
+from raft_actors.kv.pickling.older_pythons import Cycle as Cycle
+from raft_actors.kv.pickling.older_pythons import reject_removed as reject_removed
+from raft_actors.kv.pickling.pickles import _call as _call
+from raft_actors.kv.pickling.pickles import _load_class as _load_class
+from raft_actors.kv.pickling.pickles import _new_exception as _new_exception
+from raft_actors.kv.pickling.pickles import _set_attributes as _set_attributes
+from raft_actors.kv.pickling.stored_names import fill_array as fill_array
+from raft_actors.kv.pickling.stored_names import fill_container as fill_container
+from raft_actors.kv.pickling.stored_names import fill_holder as fill_holder
+from raft_actors.kv.pickling.stored_names import fill_object as fill_object
+from raft_actors.kv.pickling.stored_names import fill_record as fill_record
+from raft_actors.kv.pickling.stored_names import fill_tensor as fill_tensor
+from raft_actors.kv.pickling.stored_names import member_named as member_named
+from raft_actors.kv.pickling.stored_names import new_array_view as new_array_view
+from raft_actors.kv.pickling.stored_names import new_buffer_view as new_buffer_view
+from raft_actors.kv.pickling.stored_names import new_hook_holder as new_hook_holder
+from raft_actors.kv.pickling.stored_names import new_object as new_object
+from raft_actors.kv.pickling.stored_names import new_record as new_record
+from raft_actors.kv.pickling.stored_names import new_storage as new_storage
+from raft_actors.kv.pickling.stored_names import raise_graph_lost as raise_graph_lost
+from raft_actors.kv.pickling.stored_names import set_attributes as set_attributes
+from raft_actors.kv.pickling.stored_names import step_for_scheduler as step_for_scheduler
+from raft_actors.kv.pickling.stored_names import typed_storage as typed_storage
+from raft_actors.kv.pickling.stored_names import untyped_storage as untyped_storage
+from raft_actors.kv.protocol.requests import Requests as Requests
+from raft_actors.kv.recipes.barrier import BarrierTimeout as BarrierTimeout
