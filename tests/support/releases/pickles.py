@@ -69,6 +69,13 @@ def public_classes(packages: tuple[str, ...] = PACKAGES) -> dict[str, type]:
     return {each.__name__: each for each in found if inspect.isclass(each)}
 
 
+def private_names() -> dict[str, Any]:
+    """Returns the private classes and functions that pickles may name. Releases before 4.0 have no list of them."""
+    has_list = importlib.util.find_spec(name := "raft_actors._stored_names")
+    listed = vars(importlib.import_module(name)) if has_list else {}
+    return {name: each for name, each in listed.items() if not name.startswith("__")}
+
+
 @contextmanager
 def instances() -> Iterator[dict[str, Any]]:
     """Provides an instance of each class of `WITH_INSTANCES`, by the name of its class."""
@@ -214,6 +221,7 @@ def write() -> None:
         pickles = {
             "classes": {name: stored(each) for name, each in public_classes().items()},
             "instances": {name: stored(each) for name, each in found.items()},
+            "private": {name: stored(each) for name, each in private_names().items()},
         }
     (FOLDER / f"{kv.__version__}{SUFFIX}").write_text(json.dumps(pickles, indent=1, sort_keys=True) + "\n")
 

@@ -1,30 +1,44 @@
-"""Each release's pickles of our public classes still load. A class that has moved needs a row in renamed.py."""
+"""Each release's pickles of our classes still load, and this release's pickles name no module that may move."""
 
 from __future__ import annotations
 
 import base64
+import dataclasses
 import inspect
 import json
+import pickle
+import subprocess
+import sys
+import threading
 from collections.abc import Iterator
+from importlib import import_module
 from typing import Any
 
 import pytest
+from packaging.version import Version
 
-from raft_actors import kv
+from raft_actors import _exports, kv, stored
+from raft_actors.addons.durable_actors.state.objects.finders import find_only_tables
+from raft_actors.errors import RaftActorsError
+from raft_actors.kv.pickling import pickles as store_pickles
 from raft_actors.kv.protocol.encoded import Encoded
-from tests.support.releases import RELEASES, pickles
+from tests.support.releases import RELEASES, pickles, with_code
 
 WITH_PICKLES = [release for release in RELEASES if release != "1.0.0"]
 RENAMED = {"UnknownGroup": "UnknownStore"}
+STABLE_MODULES = {"raft_actors.stored", "raft_actors.errors", "raft_actors.kv.errors"}
 
 
-@pytest.fixture(params=WITH_PICKLES)
-def released(request: pytest.FixtureRequest) -> dict[str, dict[str, str]]:
-    return dict(json.loads((pickles.FOLDER / f"{request.param}{pickles.SUFFIX}").read_text()))
+def file_of(release: str) -> dict[str, dict[str, str]]:
+    return dict(json.loads((pickles.FOLDER / f"{release}{pickles.SUFFIX}").read_text()))
 
 
-def load(stored: str) -> Any:
-    return kv.decode(Encoded(base64.b64decode(stored)))
+def load(text: str) -> Any:
+    return kv.decode(Encoded(base64.b64decode(text)))
+
+
+def load_with_pickle(text: str) -> Any:
+    return pickle.loads(base64.b64decode(text)[1:])  # the first byte is the value's kind
 
 
 def contents(value: Any) -> Any:
@@ -40,17 +54,135 @@ def contents(value: Any) -> Any:
     return contents(value.__reduce_ex__(5))
 
 
-def test_a_stored_class_loads_as_the_class_of_that_name(released: dict[str, dict[str, str]]) -> None:
-    current = pickles.public_classes()
-    assert len(released["classes"]) > 150
-    assert {name: load(stored) for name, stored in released["classes"].items()} == {
-        name: current[RENAMED.get(name, name)] for name in released["classes"]
+@pytest.mark.parametrize("release", WITH_PICKLES)
+def test_a_stored_class_loads_as_the_class_of_that_name(release: str) -> None:
+    current, classes = pickles.public_classes(), file_of(release)["classes"]
+    assert len(classes) > 150
+    assert {name: load(text) for name, text in classes.items()} == {
+        name: current[RENAMED.get(name, name)] for name in classes
     }
 
 
-def test_a_stored_instance_loads_like_one_that_this_release_stored(released: dict[str, dict[str, str]]) -> None:
+@pytest.mark.parametrize("release", WITH_PICKLES)
+def test_a_stored_instance_loads_like_one_that_this_release_stored(release: str) -> None:
+    instances = file_of(release)["instances"]
     with pickles.instances() as current:
         assert current.keys() == pickles.public_classes(pickles.WITH_INSTANCES).keys() - pickles.WITHOUT_INSTANCES
-        assert len(released["instances"]) > 100
-        for name, stored in released["instances"].items():
-            assert contents(load(stored)) == contents(load(pickles.stored(current[RENAMED.get(name, name)]))), name
+        assert len(instances) > 100
+        for name, text in instances.items():
+            assert contents(load(text)) == contents(load(pickles.stored(current[RENAMED.get(name, name)]))), name
+
+
+@pytest.mark.parametrize("release", [each for each in WITH_PICKLES if Version(each) >= Version("2.3")])
+def test_a_users_own_pickle_load_finds_each_class(release: str) -> None:
+    released = file_of(release)
+    del released["instances"]["Encoded"]  # which is stored as the value that it encodes
+    assert all(load_with_pickle(text) is load(text) for text in released["classes"].values())
+    for name, text in released["instances"].items():
+        found, expected = load_with_pickle(text), load(text)
+        assert type(found) is type(expected), name
+        # Only the store gives a dataclass the defaults of its new fields.
+        assert dataclasses.is_dataclass(found) or contents(found) == contents(expected), name
+
+
+def test_each_private_name_that_a_release_has_listed_still_loads() -> None:
+    current = pickles.private_names()
+    for release in WITH_PICKLES:
+        for name, text in file_of(release).get("private", {}).items():
+            assert load_with_pickle(text) is current[name]
+    assert file_of(RELEASES[-1])["private"].keys() == current.keys(), "run `make release-data`"
+
+
+@pytest.mark.long
+def test_a_program_that_imports_only_pickle_loads_a_table_of_3_2() -> None:
+    data = base64.b64decode(file_of("3.2.0")["instances"]["Table"])[1:]
+    assert b"raft_actors.kv.durable_actors.table" in data
+    program = f"import pickle; t = pickle.loads({data!r}); "
+    program += "from raft_actors import kv; print(type(t) is kv.Table, dict(t))"
+    done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, check=True)
+    assert done.stdout == "True {'a': 1, (2, 'b'): [3]}\n"
+
+
+@pytest.mark.parametrize("module", ["kv.durable_actors.nothing", "application.nothing", "serve.nothing", "nothing"])
+def test_a_module_that_never_existed_is_not_forwarded(module: str) -> None:
+    with pytest.raises(ModuleNotFoundError):
+        import_module(f"raft_actors.{module}")
+
+
+# -- what this release stores ------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def modules_named(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """Collects those of our modules that the loaded pickles name."""
+    named, find_class = set(), store_pickles._Load.find_class
+
+    def note(self, module, name):
+        named.update([module] if module.startswith("raft_actors") else [])
+        return find_class(self, module, name)
+
+    monkeypatch.setattr(store_pickles._Load, "find_class", note)
+    return named
+
+
+def subclasses(base: type) -> set[type]:
+    return {base}.union(*map(subclasses, base.__subclasses__()))
+
+
+def test_a_stored_value_names_only_stable_modules(modules_named: set[str]) -> None:
+    @kv.durable
+    class Ledger:
+        def __init__(self):
+            self.rows = kv.Table()
+
+        async def add(self):
+            raise kv.Interrupted(kv.Client.put)
+
+    exported = [getattr(each, name) for each in (kv, kv.admin, kv.testing) for name in each.__all__]
+    functions = [each for each in exported if inspect.isfunction(each)]
+    classes = [*pickles.public_classes().values(), *pickles.private_names().values()]
+    errors = [each for each in subclasses(RaftActorsError) if each.__module__.startswith("raft_actors.addons")]
+    with pickles.instances() as instances:
+        for value in (*instances.values(), *classes, *functions, *errors, *with_code.values().values(), Ledger):
+            load(pickles.stored(value))
+    assert modules_named == STABLE_MODULES
+
+
+def test_a_durable_state_names_only_stable_modules(modules_named: set[str]) -> None:
+    @kv.durable(key="all")
+    class Holder:
+        def __init__(self):
+            self.held = {}
+
+        def hold(self, **values):
+            self.held |= values | {"self": self}
+
+    with kv.testing.memory_store() as store:
+        handles = {"store": store, "queue": store.queue("work"), "entities": kv.types.Entities(store.group, "chat")}
+        Holder().hold(table=kv.Table({"a": 1}), items=kv.List([1]), lock=threading.Lock(), **handles)
+        modules_named.clear()  # of the trial loads, whose pickles are not stored
+        assert dict(kv.read_durable(store, "all")["held"]["table"]) == {"a": 1}
+    assert modules_named == {"raft_actors.stored"}
+
+
+def test_a_stored_class_loads_from_the_module_that_its_package_exports_it_from(monkeypatch) -> None:
+    text = pickles.stored(kv.Table)
+    monkeypatch.setitem(_exports.exports_of("raft_actors.kv"), "Table", __name__)
+    monkeypatch.setitem(globals(), "Table", moved := type("Table", (), {}))
+    assert load(text) is load_with_pickle(text) is moved
+
+
+def test_a_name_of_a_later_release_is_reported_as_missing() -> None:
+    data = base64.b64decode(pickles.stored(kv.Table)).replace(b"kv:Table", b"kv:Chair")
+    with pytest.raises(kv.errors.ValueUnreadable, match="kv:Chair"):
+        kv.decode(Encoded(data))
+
+
+@pytest.mark.parametrize("name", ["kv:shutdown", "_:load_actor", "os:system", "find", "_:load_table.__globals__"])
+def test_a_state_without_allow_pickle_reaches_nothing_through_a_stored_name(name: str) -> None:
+    class Named:
+        def __reduce__(self):
+            return stored.find, (name,)
+
+    with pytest.raises(kv.errors.PickleForbidden):
+        store_pickles.load_each(pickle.dumps(Named()), 1, [], find=find_only_tables)
