@@ -1,6 +1,6 @@
 """Injects one known cause at a time, and counts the slow puts for which `analysis.explain` names that cause.
 
-An *episode* is a few seconds of puts under one fault. A put is *slow* above three times the median without faults.
+tests/support/simulation/episodes.py has the faults. A put is *slow* above three times the median without faults.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tests the benchmark that compares two commits (against.py): its ratios, and its temporary checkout."""
+"""Tests the benchmark that compares two commits (against.py): its ratios, and the temporary checkout."""
 
 from __future__ import annotations
 

@@ -15,13 +15,15 @@ FILES = [*TESTS.rglob("*.py"), *(ROOT / "benchmarks").rglob("*.py")]
 
 
 def packages_in(folder: Path) -> set[str]:
-    return {path.parent.name for path in folder.glob("*/*.py")}
+    """Leaves out a package that has only an `__init__.py`, which exports the names of another."""
+    return {path.relative_to(folder).parts[0] for path in folder.glob("*/**/*.py") if path.name != "__init__.py"}
 
 
 def test_unit_test_folders_mirror_the_product() -> None:
     product = set().union(*(packages_in(ROOT / folder) for folder in FOLDERS))
     assert packages_in(TESTS / "unit") - product == set()
     assert packages_in(ROOT / "raft_actors") - packages_in(TESTS / "unit") == set()
+    assert packages_in(TESTS / "unit" / "addons") == packages_in(ROOT / "raft_actors" / "addons")
 
 
 def test_the_import_contract_covers_every_file() -> None:

@@ -4,5 +4,5 @@ root).
 `play.py` is one run.
 `losses.py` chooses and plays the node losses, `load.py` uses the store meanwhile, and `verdict.py` checks the record.
 `usage.py` measures the processes of the store, and checks that they do not grow.
-`hosts.py` is a campaign of its own, for the hosts of entities.
+tests/campaigns/addons/host_churn.py is a campaign of its own, for the hosts of entities.
 """

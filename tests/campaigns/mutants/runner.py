@@ -23,7 +23,7 @@ from tests.campaigns.mutants.mutant import Mutant, all_mutants
 from tests.campaigns.mutants.scratch import ROOT, PatchRejected, apply, scratch_copy
 from tests.support.campaigns import Campaign, Finding, Options, Report, UnitResult
 
-CODE: Final = ("raft_actors", "kv", "analysis", "tests")
+CODE: Final = ("raft_actors", "kv", "analysis", "tests", "conftest.py")
 PRINTED_COLUMNS: Final = ("mutant", "class", "catcher", "caught_by", "seconds")
 COLUMNS: Final = (*PRINTED_COLUMNS, "again", "broken")
 RESULTS_FILE: Final = "mutants-caught.csv"

@@ -3,7 +3,7 @@
 An *image* is the state of all files after a crash. A write in progress may be partial. Of the unsynced changes, a power
 cut keeps none, all, a prefix, only names and sizes, or a random subset of sectors, which may also be zero or garbage. A
 kill keeps the page cache, and the power may fail after the next recovery, whose result must then survive. Recoveries
-are crashed too. Duplicate images are skipped. oracle.py decides what a recovery may find.
+are crashed too. Duplicate images are skipped. tests/support/storage/oracle.py decides what a recovery may find.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tests the storage campaigns' memory limits (memory.py): the peak of one call, and the address space of a process."""
+"""Tests the storage campaigns' memory limits: the peak of one call, and the address space of a process."""
 
 from __future__ import annotations
 

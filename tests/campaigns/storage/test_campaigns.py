@@ -299,10 +299,9 @@ class TestFuzz:
         assert fuzz.run_unit(5, inputs=200) == fuzz.run_unit(5, inputs=200)
 
     def test_every_decoder_of_the_product_is_fuzzed(self) -> None:
-        campaigns = ROOT / "tests/campaigns/storage"
         files = (
-            *campaigns.glob("decoders*.py"),
-            campaigns / "on_disk.py",
+            *ROOT.glob("tests/campaigns/storage/decoders*.py"),
+            ROOT / "tests/support/storage/on_disk.py",
             ROOT / "tests/support/server/messages.py",
         )
         known = "".join(file.read_text() for file in files)

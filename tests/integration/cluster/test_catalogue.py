@@ -1,4 +1,4 @@
-"""Runs the catalogue's Raft scenarios (tests/campaigns/catalogue) on real Ray actors, one test for each row.
+"""Runs the catalogue's Raft scenarios (tests/support/catalogue) on real Ray actors, one test for each row.
 
 The rows have wall-clock limits, so they carry the mark `catalogue` and run only on request. One row with a single
 member runs with the other integration tests, to keep the harness tested.

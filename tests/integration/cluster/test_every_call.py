@@ -289,7 +289,7 @@ def test_every_management_call_works(group_name: str, data_dir: str, tmp_path: P
         for module in (kv, kv.admin)
         for name in module.__all__
         if inspect.isfunction(function := getattr(module, name))
-        if ".durable_actors." not in function.__module__  # test_durable_actors.py uses those
+        if ".durable_actors." not in function.__module__  # tests/integration/addons uses those
     }
     assert (functions | calls_of(raft_actors.Members)) - called == set()
 

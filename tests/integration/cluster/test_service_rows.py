@@ -1,7 +1,7 @@
 """Re-creates the key-value tests of MIT's Raft labs and of Ruaft on real Ray actors.
 
 Clients work under partitions, crashes and message loss, and each recorded history is checked for linearizability. The
-tests keep the names of the originals. A "row" is one test in the catalogue (tests/campaigns/catalogue).
+tests keep the names of the originals. A "row" is one test in the catalogue (tests/support/catalogue).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs one key-value test of service_rows.py in the simulator.
+"""Runs one key-value test of tests/support/catalogue/service_rows.py in the simulator.
 
     python -m tests.simulation.catalogue.service_world ROW LIMIT SEED
 

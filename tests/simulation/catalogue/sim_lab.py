@@ -1,4 +1,4 @@
-"""The `Lab` (lab.py) in the simulator, and a command that replays one row.
+"""The `Lab` (tests/support/catalogue/lab.py) in the simulator, and a command that replays one row.
 
     python -m tests.simulation.catalogue.sim_lab ROW SEED
 

@@ -1,4 +1,4 @@
-"""Runs the scenarios ("rows") of Ruaft's and MIT's Raft test suites, from tests/campaigns/catalogue, in the simulation.
+"""Runs the scenarios ("rows") of Ruaft's and MIT's Raft test suites, from tests/support/catalogue, in the simulation.
 
 `make test-rest` runs every row on its first seeds, and `make campaign NAME=sim-catalogue` on all seeds. A failure
 prints the seed and the command that replays it.

@@ -5,9 +5,9 @@ A "row" is one test, under its original name, and a "lab" is the group on which 
     lab.py        the operations that a row may use
     rows_*.py     the rows
     ray_lab.py    a lab of Ray actors, for tests/integration/cluster/test_catalogue.py
-    sim_lab.py    a simulated lab, for tests/simulation/catalogue/test_catalogue.py
     service*.py   the rows for the key-value store
-    campaign.py   repeats all rows on Ray: `make campaign NAME=catalogue`
+
+tests/simulation/catalogue has the simulated lab, and tests/campaigns/catalogue repeats all rows on Ray.
 
 Indexes are relative to the first command's index, because a group writes an entry when it starts. Where an original
 test is flawed, the row tests what the original intended.

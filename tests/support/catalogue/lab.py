@@ -1,7 +1,9 @@
 """`Lab`: the operations with which the catalogue's tests drive a Raft group, modelled on the harness of MIT's labs.
 
-ray_lab.py and sim_lab.py implement the abstract methods. The time limits are those of the labs, measured on the group's
-own clock, real or simulated. Where the labs check a condition once, we poll until the limit.
+ray_lab.py and tests/simulation/catalogue/sim_lab.py implement the abstract methods.
+
+The time limits are those of the labs, measured on the group's own clock, real or simulated. Where the labs check a
+condition once, we poll until the limit.
 """
 
 from __future__ import annotations

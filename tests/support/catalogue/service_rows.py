@@ -1,4 +1,4 @@
-"""The parameters of the generic key-value tests of MIT's labs and Ruaft. service.py and service_world.py run them."""
+"""The parameters of the generic key-value tests of MIT's labs and Ruaft."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`Figure`, a benchmark's result with its target, and helpers that compute and print such results."""
+"""`Figure`, a measured result with its target, and helpers that compute and print such results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Load generators for the benchmarks.
+"""Load generators for campaigns and benchmarks.
 
 `Outstanding` keeps a fixed number of puts in flight (a closed loop). `Paced` and `Puts` start operations at a fixed
 rate (an open loop).

@@ -1,4 +1,4 @@
-"""Helpers for the benchmarks: start a temporary store, and wait until all its members have caught up."""
+"""Starts a temporary store, and waits until all its members have caught up."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Three kinds of disks for the rig (rig.py): in memory, on a simulated faulty file system, and real files."""
+"""Three kinds of disks for a test's members: in memory, on a simulated faulty file system, and real files."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The decoders of a data directory for fuzz.py: records, marks, IDENTITY, headers, and the recovery of whole files.
+"""The decoders of a data directory for fuzzing: records, marks, IDENTITY, headers, and the recovery of whole files.
 
-`sealed` recomputes the checksums of mutated records, as another version or an attacker could. damage.py covers
-corruption that breaks the checksums.
+`sealed` recomputes the checksums of mutated records, as another version or an attacker could. The campaign
+`damage` covers corruption that breaks the checksums.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`Decoder`: describes one target of the fuzzer (fuzz.py), with its valid samples and allowed errors."""
+"""`Decoder`: describes one target of the campaign `fuzz`, with its valid samples and allowed errors."""
 
 from __future__ import annotations
 

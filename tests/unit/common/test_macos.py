@@ -164,7 +164,7 @@ def test_the_machine_has_a_boot_id_cores_and_a_clock_that_counts_sleep(macos: An
 
 @pytest.mark.long
 def test_make_test_macos_starts_the_imitation_before_it_imports_the_product() -> None:
-    program = "import tests.conftest, raft_actors.common.system; print(raft_actors.common.system.sys.platform)"
+    program = "import conftest, raft_actors.common.system; print(raft_actors.common.system.sys.platform)"
     environment = os.environ | {as_macos.VARIABLE: "1"}
     printed = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, env=environment)
     assert printed == b"darwin\n"

@@ -23,7 +23,7 @@ from benchmarks.rivals.interface import program_version, servers, until_up
 from benchmarks.shapes.turns import REPOSITORY
 
 POSTGRES: Final = REPOSITORY / "build" / "rivals" / "postgres" / "bin"
-"""Where the Makefile installs PostgreSQL's programs."""
+"""Where benchmarks/Makefile installs PostgreSQL's programs."""
 AS_NOBODY: Final = (
     *("setpriv", "--reuid=nobody", "--securebits=+no_setuid_fixup"),
     *("--inh-caps=+dac_override", "--ambient-caps=+dac_override"),
