@@ -1,18 +1,16 @@
 """Durable actors: classes whose attributes are committed with each call.
 
-The store does not need this folder, and imports it only through its lists of public names and kv/cli/plugins.py.
-
 This folder runs in the user's actor. The design and its safety argument are in docs/internals/design/durable-actors.md.
 
 The files at the top are what users or stored data depend on, and the boundary to the store:
 
 - decorator.py: `durable`, the decorators of methods, `atomic`, `enqueue` and `send`. settings.py: their arguments.
 - deleting.py: `delete_durable`.
-- table.py: `Table`. lists.py: `List`. errors.py: the errors.
+- table.py: `Table`. lists.py: `List`. errors.py: the private errors; the public ones are in kv/errors.py.
 - layout.py: an actor's keys in the store. head.py and records.py: the values of its head key and of its calls' records.
 - collection_keys.py: the keys that describe a collection of entities.
 - stored_names.py: the functions that stored pickles call. store_handles.py: what a saved handle of a store means.
-- store.py: the only file that uses more of the store than its public names.
+- store.py: the one file through which the others reach the store.
 - cpython.py: what durable actors read of CPython's internals.
 
 The runtime runs one durable object, and imports no feature. What differs between the kinds of object is handed in
