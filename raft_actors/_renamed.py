@@ -11,6 +11,7 @@ from types import ModuleType
 from typing import Final
 
 _KV: Final = "raft_actors.kv."
+_ADDONS: Final = "raft_actors.addons."
 _DURABLE: Final = "raft_actors.kv.durable_actors."
 _STORED_NAMES: Final = {
     (_DURABLE + "pickling", "_the_actor"): "load_actor",
@@ -52,14 +53,11 @@ _MODULES: Final = {
     "raft_actors.network.fault_plan": "raft_actors.faults.model.plan",
     "raft_actors.network.fault_rules": "raft_actors.faults.model.rules",
     "raft_actors.network.transit": "raft_actors.faults.model.transit",
-    **{
-        f"raft_actors.serve.{x}": f"raft_actors.addons.serve.{x}"
-        for x in ("adapter", "autoscaling", "config", "errors")
-    },
-    "raft_actors.optuna.journal": "raft_actors.addons.optuna.journal",
+    **{f"raft_actors.serve.{x}": f"{_ADDONS}serve.{x}" for x in ("adapter", "autoscaling", "config", "errors")},
+    "raft_actors.optuna.journal": _ADDONS + "optuna.journal",
 }
 """The modules that have moved as a whole."""
-_PACKAGES: Final = {_DURABLE: "raft_actors.addons.durable_actors.", "raft_actors.application.": "raft_actors.server."}
+_PACKAGES: Final = {_DURABLE: _ADDONS + "durable_actors.", "raft_actors.application.": "raft_actors.server."}
 """The packages that have moved as a whole, after the moves above."""
 
 

@@ -71,17 +71,12 @@ def is_pure(path: str) -> bool:
 
 
 def import_cycles(sources: Sources) -> Iterator[str]:
-    """No modules import each other in a cycle, not even for types. A package's lazy exports do not count.
+    """No modules import each other in a cycle, not even for types. Only a private package's lazy exports do not count.
 
     import-linter's cycle contract compares only siblings, and treats a whole folder as one module.
     """
     graph = {
-        file.module: {
-            target
-            for found in file.imports
-            if not (found.for_types and file.is_lazy_facade)
-            if (target := sources.target(found)) in sources.modules
-        }
+        file.module: {target for found in file.imports if (target := sources.target(found)) in sources.modules}
         for file in sources.files
     }
     try:
@@ -180,6 +175,7 @@ BANS = (
         instead="import it at the top",
         allowed_in=(
             "raft_actors/_exports.py",
+            "raft_actors/_renamed.py",  # the module that has replaced a stored name
             "raft_actors/archive/real_bucket.py",  # obstore is an extra
             "raft_actors/network/ray_internals.py",  # a release of Ray may lack a private module
             "raft_actors/simulation/tasks/variables.py",  # the module that a task of the user imports
@@ -325,7 +321,9 @@ def faulty_exports(sources: Sources) -> Iterator[str]:
                 yield f"{where}: {found.source} defines no {name}"
             if f"{file.module}.{name}" in sources.modules:
                 yield f"{where}: importing the module {file.module}.{name} would hide the name {name}"
-        errors = by_module.get(f"{file.module}.errors")
+        errors = by_module.get(f"{file.module}.errors") or by_module.get(
+            f"{file.module.replace('.', '.addons.')}.errors"
+        )
         if "errors" in exported:  # the module exports its own errors
             continue
         for name in sorted(public_errors(errors) - exported) if errors else ():

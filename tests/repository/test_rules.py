@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 CLIENT = {"kv/client.py": "class Client: ..."}
 
 BROKEN = [
+    (rules.import_cycles, {"kv/__init__.py": LAZY, "kv/client.py": "from raft_actors.kv import Client"}, "cycle"),
     (rules.banned_uses, {"raft_actors/cluster/keeper/check.py": "import time\ntime.monotonic()"}, "time arrives"),
     (
         rules.banned_uses,
@@ -100,7 +101,6 @@ PERMITTED = [
             "raft_actors/addons/durable_actors/x.py": "self._calls",
         },
     ),
-    (rules.import_cycles, {"kv/__init__.py": LAZY, "kv/client.py": "from raft_actors.kv import Client"}),
     (
         rules.import_cycles,
         {"kv/a.py": "from raft_actors.kv.b import x", "kv/c.py": "from raft_actors.kv.b import y", "kv/b.py": ""},

@@ -64,6 +64,6 @@ def end_the_drivers_threads() -> None:
     if "raft_actors.addons.durable_actors" in sys.modules:
         end_durable_objects()
         end_the_routes_to_entities()
-    if "raft_actors.serve" in sys.modules:
+    if "raft_actors.addons.serve" in sys.modules:
         end_the_loop_of_blocking_calls()
     disconnecting.run_hooks()

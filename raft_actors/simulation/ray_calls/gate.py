@@ -45,7 +45,8 @@ NEAR_FRAMES: Final = 6
 """Enough to reach the caller of a function that Ray has wrapped several times."""
 
 _NO_LIBRARY: Final = re.compile(r"\._|<locals>|\.remote$")
-_WORKS_WITHOUT_RAY: Final = re.compile(r"raft_actors\.(network|kv)\.|ray\..*Filter\.")
+_OF_DURABLE_ACTORS: Final = re.compile(r"raft_actors\.\w+\.durable_actors\.")
+_WORKS_WITHOUT_RAY: Final = re.compile(r"raft_actors\.(network|kv|\w+\.durable_actors)\.|ray\..*Filter\.")
 """Our own code, as in a durable object, and Ray's filter of log records. They learn that there is no cluster."""
 _lock: Final = threading.Lock()
 _TRAMPOLINE: Final = """
@@ -108,9 +109,7 @@ def _answer(name: str, original: Callable[..., Any], /, *arguments: Any, **optio
     _trampoline, *callers = islice(_callers(), NEAR_FRAMES)
     if name == "ray.is_initialized" and _WORKS_WITHOUT_RAY.match(callers[0]):
         return False
-    if next((each for each in callers if not each.startswith("ray.")), "").startswith(
-        "raft_actors.addons.durable_actors."
-    ):
+    if _OF_DURABLE_ACTORS.match(next((each for each in callers if not each.startswith("ray.")), "")):
         reject("a durable actor or entity", DURABLE)
     if internals.SIMULATED_CALLS.problem() is not None:
         reject(name)
