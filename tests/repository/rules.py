@@ -14,6 +14,7 @@ from fnmatch import fnmatchcase
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
 
+from tests.support.public_calls import PACKAGES
 from tests.support.repository.sources import Source, Sources, module_name
 
 IMPURE = (
@@ -76,7 +77,12 @@ def import_cycles(sources: Sources) -> Iterator[str]:
     import-linter's cycle contract compares only siblings, and treats a whole folder as one module.
     """
     graph = {
-        file.module: {target for found in file.imports if (target := sources.target(found)) in sources.modules}
+        file.module: {
+            target
+            for found in file.imports
+            if not (found.for_types and file.is_lazy_facade and file.module not in PACKAGES)
+            if (target := sources.target(found)) in sources.modules
+        }
         for file in sources.files
     }
     try:

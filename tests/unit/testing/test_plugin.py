@@ -23,8 +23,8 @@ import sys, threading
 
 def test_no_store_is_asked_for(request):
     ours = {name for name in sys.modules if name.startswith("raft_actors")}
-    facades = {"raft_actors", "raft_actors._renamed", "raft_actors._version", "raft_actors.kv", "raft_actors.kv.testing"}
-    assert ours == facades | {"raft_actors._exports", "raft_actors.kv.pytest_plugin"}
+    facades = {"raft_actors", "raft_actors._version", "raft_actors.kv", "raft_actors.kv.testing"}
+    assert ours == facades | {"raft_actors._exports", "raft_actors._renamed", "raft_actors.kv.pytest_plugin"}
     assert not {"ray", "msgpack", "cloudpickle", "psutil", "asyncio"} & set(sys.modules)
     assert (request.fixturenames, threading.active_count()) == (["request"], 1)
 """

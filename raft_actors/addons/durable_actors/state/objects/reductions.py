@@ -31,6 +31,7 @@ from operator import methodcaller
 from types import MappingProxyType
 from typing import Any, Final, Protocol
 
+from raft_actors import stored
 from raft_actors.addons.durable_actors.lists import List, inner_table
 from raft_actors.addons.durable_actors.state.changes.pieces import PieceFile, Pieces
 from raft_actors.addons.durable_actors.state.objects import ended, pandas_blocks, ray_handles, resources
@@ -181,7 +182,7 @@ def _reduce_by_kind(obj: Any, writing: Writing) -> Any:
             return reduction
     if not codec.allow_pickle:
         # The pickler also asks about the functions that load tables and lists, which are permitted.
-        if obj is load_table or obj is load_list or obj is list:
+        if obj is load_table or obj is load_list or obj is list or obj is stored.find:
             return NotImplemented
         raise Rejected(f"it holds a {cls.__name__}, and allow_pickle=False permits only built-in data")
     reducers = reducers_of(cls)
