@@ -3,8 +3,12 @@
 stored.py reads this list as text, and nothing imports it. So a listed name can move to another module.
 """
 
+from raft_actors.addons.durable_actors.calls.generators import AsyncItems as AsyncItems
+from raft_actors.addons.durable_actors.calls.generators import SyncItems as SyncItems
 from raft_actors.addons.durable_actors.calls.instance import DurableInstance as DurableInstance
 from raft_actors.addons.durable_actors.calls.methods import target_of as target_of
+from raft_actors.addons.durable_actors.calls.nested import run_async as run_async
+from raft_actors.addons.durable_actors.calls.nested import run_sync as run_sync
 from raft_actors.addons.durable_actors.errors import KeyChanged as KeyChanged
 from raft_actors.addons.durable_actors.errors import MapFailed as MapFailed
 from raft_actors.addons.durable_actors.errors import MigrationFailed as MigrationFailed
@@ -30,6 +34,7 @@ from raft_actors.addons.durable_actors.stored_names import load_unnamed_handle a
 from raft_actors.addons.durable_actors.stored_names import new_primitive as new_primitive
 from raft_actors.addons.durable_actors.wrapping.wrappers import _adapt_subclass as _adapt_subclass
 from raft_actors.addons.durable_actors.wrapping.wrappers import _is_facade as _is_facade
+from raft_actors.addons.durable_actors.wrapping.wrappers import _no_constructor as _no_constructor
 from raft_actors.addons.durable_actors.wrapping.wrappers import _start as _start
 from raft_actors.cluster.caller.group import _connected as _connected
 from raft_actors.kv.calls import run as run

@@ -31,6 +31,7 @@ COMMITS = {
     "2.2.0": "135b44ad",
     "3.0.0": "cb169118",
     "3.1.0": "446bf3c1",
+    "3.2.0": "4b7edb7a",
 }
 
 
@@ -197,7 +198,7 @@ def steps(*numbers: int) -> str:
 
 
 @pytest.mark.slow_cluster
-@pytest.mark.parametrize("old_release", ["1.0.0", "1.1.0", "2.0.0"])
+@pytest.mark.parametrize("old_release", ["1.0.0", "1.1.0", "2.0.0", "3.2.0"])
 def test_the_manuals_steps_upgrade_durable_actors_and_find_a_forgotten_one(
     tmp_path: Path, old_python: Path, old_release: str
 ) -> None:
@@ -317,7 +318,7 @@ report(versions=[row.peer["version"] for name in ("prod", "tally") for row in me
 
 
 @pytest.mark.slow_cluster
-@pytest.mark.parametrize("old_release", ["2.2.0", "3.0.0", "3.1.0"])
+@pytest.mark.parametrize("old_release", ["2.2.0", "3.0.0", "3.1.0", "3.2.0"])
 def test_the_manuals_steps_upgrade_a_store_a_users_state_machine_and_running_entities(
     tmp_path: Path, old_python: Path, old_release: str
 ) -> None:

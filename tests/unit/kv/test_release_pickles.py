@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import dataclasses
+import functools
 import inspect
 import json
 import pickle
@@ -12,12 +13,13 @@ import sys
 import threading
 from collections.abc import Iterator
 from importlib import import_module
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from packaging.version import Version
 
-from raft_actors import _exports, kv, stored
+from raft_actors import _exports, _renamed, kv, stored
 from raft_actors.addons.durable_actors.state.objects.finders import find_only_tables
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.pickling import pickles as store_pickles
@@ -26,7 +28,6 @@ from tests.support.releases import RELEASES, pickles, with_code
 
 WITH_PICKLES = [release for release in RELEASES if release != "1.0.0"]
 RENAMED = {"UnknownGroup": "UnknownStore"}
-STABLE_MODULES = {"raft_actors.stored", "raft_actors.errors", "raft_actors.kv.errors"}
 
 
 def file_of(release: str) -> dict[str, dict[str, str]]:
@@ -121,7 +122,12 @@ def modules_named(monkeypatch: pytest.MonkeyPatch) -> set[str]:
         named.update([module] if module.startswith("raft_actors") else [])
         return find_class(self, module, name)
 
+    def note_module(module):  # which stored code uses as a global variable
+        named.update([module] if module.startswith("raft_actors") else [])
+        return module
+
     monkeypatch.setattr(store_pickles._Load, "find_class", note)
+    monkeypatch.setattr(store_pickles, "_renamed", SimpleNamespace(**vars(_renamed) | {"current_module": note_module}))
     return named
 
 
@@ -129,23 +135,56 @@ def subclasses(base: type) -> set[type]:
     return {base}.union(*map(subclasses, base.__subclasses__()))
 
 
-def test_a_stored_value_names_only_stable_modules(modules_named: set[str]) -> None:
-    @kv.durable
-    class Ledger:
-        def __init__(self):
-            self.rows = kv.Table()
+def durable_classes() -> list[type]:
+    """Returns classes with each kind of wrapper. A pickle holds their code, as it does for the classes of a script."""
 
-        async def add(self):
+    @kv.durable(write_behind_s=1)
+    class Blocking:
+        @kv.once(by="order")
+        def pay(self, order):
             raise kv.Interrupted(kv.Client.put)
 
+        @kv.stale
+        def items(self):
+            yield 1
+
+        pay_first = functools.partialmethod(pay, 1)
+
+    @kv.durable(types=[kv.TypeRule("app.State", reject="it holds a socket")])
+    class Suspending:
+        __slots__ = ("rows",)
+
+        async def __init__(self):
+            self.rows = kv.Table()
+
+        @kv.resumable
+        async def work(self): ...
+
+        async def items(self):
+            yield 1
+
+    class Derived(Blocking):
+        def __init__(self): ...
+
+    return [Blocking, Suspending, Derived]
+
+
+def test_a_stored_value_names_only_stable_modules(modules_named: set[str]) -> None:
     exported = [getattr(each, name) for each in (kv, kv.admin, kv.testing) for name in each.__all__]
     functions = [each for each in exported if inspect.isfunction(each)]
     classes = [*pickles.public_classes().values(), *pickles.private_names().values()]
     errors = [each for each in subclasses(RaftActorsError) if each.__module__.startswith("raft_actors.addons")]
     with pickles.instances() as instances:
-        for value in (*instances.values(), *classes, *functions, *errors, *with_code.values().values(), Ledger):
+        for value in (
+            *instances.values(),
+            *classes,
+            *functions,
+            *errors,
+            *with_code.values().values(),
+            *durable_classes(),
+        ):
             load(pickles.stored(value))
-    assert modules_named == STABLE_MODULES
+    assert modules_named == {"raft_actors.stored", "raft_actors.errors", "raft_actors.kv.errors", "raft_actors.kv"}
 
 
 def test_a_durable_state_names_only_stable_modules(modules_named: set[str]) -> None:

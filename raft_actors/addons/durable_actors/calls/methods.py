@@ -25,9 +25,9 @@ from contextvars import ContextVar
 from typing import Any, Final
 
 from raft_actors.addons.durable_actors import cpython
-from raft_actors.addons.durable_actors.calls import nested
 from raft_actors.addons.durable_actors.calls.generators import AsyncItems, SyncItems
 from raft_actors.addons.durable_actors.calls.instance import DurableInstance
+from raft_actors.addons.durable_actors.calls.nested import run_async, run_sync
 from raft_actors.addons.durable_actors.commit.live import LiveObject, live_object_of
 from raft_actors.addons.durable_actors.process.advice import warn_once
 from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, Suspending
@@ -134,7 +134,7 @@ def _blocking(method: Method) -> Callable[..., Any]:
             return run(target.call(Blocking(), method, args, kwargs)).unwrap()
         if target is None:
             return method.function(self, *args, **kwargs)
-        return nested.run_sync(target, method, args, kwargs)
+        return run_sync(target, method, args, kwargs)
 
     return call
 
@@ -150,8 +150,8 @@ def _suspending(method: Method) -> Callable[..., Any]:
         if target is None:
             return await method.function(self, *args, **kwargs)
         if not method.is_async:  # a sync method, to which Ray's subclass gives an async wrapper
-            return nested.run_sync(target, method, args, kwargs)
-        return await nested.run_async(target, method, args, kwargs)
+            return run_sync(target, method, args, kwargs)
+        return await run_async(target, method, args, kwargs)
 
     return call
 
