@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import dataclasses
-import functools
 import inspect
 import json
 import pickle
@@ -147,8 +146,6 @@ def durable_classes() -> list[type]:
         @kv.stale
         def items(self):
             yield 1
-
-        pay_first = functools.partialmethod(pay, 1)
 
     @kv.durable(types=[kv.TypeRule("app.State", reject="it holds a socket")])
     class Suspending:

@@ -25,12 +25,11 @@ import pyarrow as pa
 import pytest
 
 from raft_actors import UnknownStore, kv
-from raft_actors.addons.durable_actors.commit import committer
+from raft_actors.addons.durable_actors.commit import committer, connection
 from raft_actors.addons.durable_actors.layout import REPLACED_MAX, UNNAMED
 from raft_actors.addons.durable_actors.start import starting
 from raft_actors.addons.durable_actors.state.changes.fingerprints import differ, fingerprint
 from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv import discovery
 from raft_actors.kv.protocol.requests import Requests
 from tests.support import error_cases
 from tests.support.addons.durable import (
@@ -343,7 +342,7 @@ def test_without_a_store_each_call_says_so_and_the_constructor_is_put_off(monkey
         raise UnknownStore.of(name)
 
     with monkeypatch.context() as patch:
-        patch.setattr(discovery, "connect", connect)
+        patch.setattr(connection, "connect", connect)
         first, restarted = Counter(), Counter()
         for counter, outcome in ((first, "not_done"), (restarted, "unknown")):
             with pytest.raises(UnknownStore) as raised:

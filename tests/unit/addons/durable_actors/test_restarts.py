@@ -19,6 +19,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.addons.durable_actors.calls import lifecycle
+from raft_actors.addons.durable_actors.commit import connection
 from raft_actors.addons.durable_actors.layout import ActorKeys, ActorManifest
 from raft_actors.addons.durable_actors.process import ray_process
 from raft_actors.addons.durable_actors.start import cleanup, crashes, starting
@@ -243,7 +244,7 @@ class TestCrashes:
     def test_a_restarted_actor_comes_up_with_the_store(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(lifecycle, "REBUILD_S", 0.01)
         Worker().add()
-        with mock.patch.object(discovery, "connect", side_effect=UnknownStore.of("default")) as connect:
+        with mock.patch.object(connection, "connect", side_effect=UnknownStore.of("default")) as connect:
             worker = Worker()
             until(lambda: connect.call_count > 2)
         until(lambda: vars(worker).get("jobs") == ["job"])
@@ -258,7 +259,7 @@ class TestCrashes:
             rig.writes.append(down)
             rig.reads += [down] * 5
         with mock.patch.object(
-            discovery, "connect", wraps=discovery.connect, side_effect=chain(stopped, repeat(mock.DEFAULT))
+            connection, "connect", wraps=discovery.connect, side_effect=chain(stopped, repeat(mock.DEFAULT))
         ):
             assert call("loop", (Worker() if has_crashed else worker).fill, 2) == 2
 

@@ -67,6 +67,6 @@ def test_the_policy_keeps_the_replicas_until_the_store_exists(
         raise UnknownStore.of(name)
 
     with monkeypatch.context() as patch:
-        patch.setattr(kv, "connect", reject)
+        patch.setattr(autoscaling, "connect", reject)
         until(lambda: policy(context())[0] == 3 and "no store 'default'" in caplog.text)
     until(lambda: policy(context())[0] == 0)

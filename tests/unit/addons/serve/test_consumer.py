@@ -16,6 +16,7 @@ import pytest
 from raft_actors import UnknownStore, kv
 from raft_actors.addons.serve import replica
 from raft_actors.errors import DaemonFailed
+from raft_actors.kv import discovery
 from raft_actors.kv.testing import ManualClock
 from tests.support.addons.tasks import EXPIRY_S, App, Gate, behind_a_decorator
 from tests.support.kv.waiters import LONG_S, until
@@ -65,7 +66,7 @@ def test_a_stop_lets_running_tasks_end_and_begins_no_other(app: App) -> None:
 @pytest.mark.parametrize(
     ("owner", "call", "failure"),
     [
-        (kv, "connect", UnknownStore.of("default")),
+        (discovery, "connect", UnknownStore.of("default")),
         (kv.types.AsyncQueue, "claim_many", kv.NoQuorum("down", outcome="not_done")),
         (kv.AsyncClient, "get_versioned", kv.Timeout("down", outcome="not_done")),
         (kv.AsyncClient, "transaction", kv.NoQuorum("down", outcome="not_done")),

@@ -13,6 +13,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.addons.serve import consumer
 from raft_actors.client.sender import GroupClient
+from raft_actors.kv import discovery
 from tests.support.addons.tasks import App, Gate
 from tests.support.kv.waiters import LONG_S, recreate, restore, until
 from tests.support.kv.watched import WatchedServers
@@ -22,7 +23,7 @@ from tests.support.kv.watched import WatchedServers
 def app(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Iterator[App]:
     monkeypatch.setattr(consumer, "FAREWELL_S", LONG_S)
     with kv.Client("restored", timeout_s=LONG_S, make_client=lambda: GroupClient("restored", servers)) as store:
-        monkeypatch.setattr(kv, "connect", lambda *_, **__: store)
+        monkeypatch.setattr(discovery, "connect", lambda *_, **__: store)
         with closing(App(store)) as opened:
             yield opened
 
