@@ -30,7 +30,6 @@ from raft_actors import kv
 from raft_actors.config import MIB, RaftConfig
 from raft_actors.kv.cli.demo_setup import ended_afterwards, ray_running
 from raft_actors.kv.testing import ManualClock, memory_store
-from tests.support.kv.waiters import until
 from tests.support.measuring.load import Paced
 
 layout = product_module("addons.durable_actors", "layout")
@@ -87,7 +86,7 @@ class Side:
         with ended_afterwards("filled"), store, Paced(note_snapshots, round(1 / POLL_S)):
             _fill(store)
             # A snapshot that has begun counts too.
-            until(lambda: kv.status("filled", timeout_s=PATIENCE_S).members[0].snapshot is None, PATIENCE_S, POLL_S)
+            _wait_until(lambda: kv.status("filled", timeout_s=PATIENCE_S).members[0].snapshot is None)
             note_snapshots(0)
         assert sizes
         return {"snapshot_share": sum(sizes.values()) / FILLED_BYTES}
@@ -102,7 +101,7 @@ class Side:
         dispatcher = dispatching.Dispatcher(
             self._timers_store, layout.messages_prefix(PREFIX), InList, _deliver_nothing, _is_of_first_host
         )
-        until(lambda: dispatcher.is_synced, PATIENCE_S, POLL_S)
+        _wait_until(lambda: dispatcher.is_synced)
         used_s = time.process_time() - began_s
         dispatcher.close()
         own_count = sum(_is_of_first_host(user_id(number)) for number in range(TIMER_COUNT))
@@ -148,7 +147,16 @@ def _fill(store: kv.Client) -> None:
     value = os.urandom(VALUE_BYTES)
     for first in range(0, math.ceil(FILLED_BYTES / VALUE_BYTES), VALUES_AT_ONCE):
         batch = {user_id(first + offset): value for offset in range(VALUES_AT_ONCE)}
-        until(partial(_try_put_many, store, batch), PATIENCE_S, poll_s=0.2)
+        _wait_until(partial(_try_put_many, store, batch), poll_s=0.2)
+
+
+def _wait_until(holds: Callable[[], bool], poll_s: float = POLL_S) -> None:
+    """The tests' helper for this imports modules of the product that an older base lacks."""
+    deadline_s = time.monotonic() + PATIENCE_S
+    while not holds():
+        if time.monotonic() > deadline_s:
+            raise TimeoutError(f"the condition did not hold within {PATIENCE_S} s")
+        time.sleep(poll_s)
 
 
 def _try_put_many(store: kv.Client, batch: dict[str, bytes]) -> bool:
