@@ -4,7 +4,7 @@
 BUILD := ../build
 PINS  := ../.python-version ../constraints.txt
 # The Python of the top folder's environment.
-BENCH_PYTHON := ../.venv/bin/python
+BENCH_PYTHON := $(abspath ../.venv/bin/python)
 PIP   := "$(BENCH_PYTHON)" -m pip --disable-pip-version-check --quiet
 
 # Restate's npm package has an install script that reports to its makers, so scripts are off.
@@ -26,7 +26,7 @@ $(BUILD)/libraries/.extras: always
 	@$(MAKE) --no-print-directory -C .. build/libraries/.extras
 
 $(BUILD)/libraries/.celery: $(BUILD)/libraries/.extras
-	$(PIP) --python $(@D)/bin/python install --constraint ../constraints.txt \
+	$(PIP) --python "$(abspath $(@D))/bin/python" install --constraint ../constraints.txt \
 		--constraint ../tests/integration/libraries/constraints.txt celery redis
 	touch $@
 
