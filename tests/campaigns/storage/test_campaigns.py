@@ -305,7 +305,7 @@ class TestFuzz:
             ROOT / "tests/support/server/messages.py",
         )
         known = "".join(file.read_text() for file in files)
-        delegating = ["unpacker", "decode_handle"]  # these parse nothing: they pass the bytes to zipfile and to Ray
+        delegating = ["decode_handle", "unpacker"]  # these parse nothing: they pass the bytes to Ray and to zipfile
         assert [name for name in decoder_names() if name not in known] == delegating
 
     @pytest.mark.parametrize(
