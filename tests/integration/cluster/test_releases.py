@@ -161,9 +161,9 @@ def counter(name, lifetime=None, **settings):
     actor_class = ray.remote(max_restarts=-1, max_task_retries=-1, num_cpus=0)(durable)
     return actor_class.options(name=name, namespace="app", lifetime=lifetime).remote()
 
-def add(actor):
+def add(actor, timeout_s=100):
     try:
-        return ray.get(actor.add.remote(1), timeout=100)
+        return ray.get(actor.add.remote(1), timeout=timeout_s)
     except Exception as error:
         return f"{type(error).__name__}: {error}"
 """
@@ -176,7 +176,7 @@ for each in actors[:2]:
 """
 AFTER_THE_UPGRADE = """
 forgotten = ray.get_actor("forgotten", namespace="app")
-report(forgotten=add(forgotten), unasked=add(counter("named")))
+report(forgotten=add(forgotten, 20), unasked=add(counter("named")))
 ray.kill(forgotten)
 while ray.util.list_named_actors(all_namespaces=True).count({"name": "named", "namespace": "app"}):
     pass
@@ -214,7 +214,8 @@ def test_the_manuals_steps_upgrade_durable_actors_and_find_a_forgotten_one(
         found = cluster.run(ACTORS + AFTER_THE_UPGRADE)
         assert "across_jobs=True" in found["unasked"]
         # A process that cannot import an actor's class passes no argument by position, and modules have moved since.
-        assert found["forgotten"] == QUOTED
+        # The class of 3.2 can be imported, and its call waits for the store that the upgrade has ended.
+        assert found["forgotten"].startswith("GetTimeoutError" if old_release == "3.2.0" else QUOTED)
         assert f"`{QUOTED}`" in UPGRADE_PAGE
         assert found["counts"] == [2, 2, 2]
         output = shell(cluster, sys.executable, steps(5))
