@@ -17,9 +17,10 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, Protocol
 
 from raft_actors import backends
-from raft_actors.backends import Precedence, ProvidedBackend, StoreBackend, connecting_in
+from raft_actors.backends import Precedence, ProvidedBackend, StoreBackend
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient, end_client
+from raft_actors.common.clock import NO_LEASE
 from raft_actors.errors import ConfigError, UnknownStore
 from raft_actors.kv.config import Limits
 from raft_actors.kv.recipes.renewal import Renewer
@@ -55,11 +56,8 @@ class StandIn(Protocol):
 class StoreScope(StoreBackend):
     """A test's store on Ray, for the time that it exists. Thread-safe."""
 
-    stand_in: StandIn | None = None
-
     def __init__(self, name: str) -> None:
         self.name: Final = name
-        self.has_ended = False
         self._lock = threading.Lock()
         self._at_end = weakref.WeakKeyDictionary[Any, Callable[[Any], None]]()
 
@@ -75,7 +73,6 @@ class StoreScope(StoreBackend):
             )
 
     def at_end(self, owner: Any, end: Callable[[Any], None]) -> None:
-        """Has `end(owner)` called when the scope ends, unless `owner` is garbage by then."""
         with self._lock:
             self.require_open()
             self._at_end[owner] = end
@@ -93,15 +90,16 @@ _SHARING_KEY: Final = "\0in memory"
 """Not a valid label, so a stand-in never shares a `SharedClient` with a real store of the same name."""
 
 
-class _InMemory(StoreScope, ProvidedBackend):
+class InMemory(StoreScope, ProvidedBackend):
     """A test's store in memory."""
 
-    stand_in: StandIn
+    lease_timing = NO_LEASE  # the waits would slow down every test that restarts an object
+    needs_ray = False
 
     def __init__(self, stand_in: StandIn, *, any_name: bool) -> None:
         super().__init__(stand_in.name)
         self.stand_in, self.limits, self.renewer = stand_in, stand_in.limits, stand_in.renewer
-        self.any_name = any_name
+        self.alarms, self.any_name = stand_in.alarms, any_name
         self.precedence = Precedence.MEMORY_OF_ANY_NAME if any_name else Precedence.MEMORY
 
     def claims(self, store: str | None) -> bool:
@@ -109,7 +107,9 @@ class _InMemory(StoreScope, ProvidedBackend):
 
     def admit(self, call: str) -> None:
         """Any other call needs members or files, and would find those of a real store."""
-        if call not in ("kv.start", "kv.connect", "kv.Client", "kv.shutdown"):
+        if call == "kv.entities":
+            backends.reject_in_crash_test(call)
+        elif call not in ("kv.start", "kv.connect", "kv.Client", "kv.shutdown"):
             raise ConfigError(
                 f"{call} is not possible, because the name means the test's store in memory, which has no members "
                 "and no files: use the fixture kv_ray_store instead of kv_store"
@@ -118,8 +118,11 @@ class _InMemory(StoreScope, ProvidedBackend):
     def name_of(self, name: str) -> str:
         return self.name
 
+    def time_of_day_ms(self) -> int:
+        return self.stand_in.time_of_day_ms()
+
     def connect[T](self, kind: Callable[..., T], name: str, *_: Any, **options: Any) -> T:
-        with connecting_in(self):
+        with self.connecting():
             return kind(name, **options)  # there are no actors to ask
 
     def sender(self, name: str, **options: Any) -> SharedClient:
@@ -133,33 +136,29 @@ def _scopes() -> list[StoreScope]:
 def _reset_after_fork() -> None:
     """Ends the stand-ins in a forked child, which would otherwise write to its own copy, unseen by the test."""
     for scope in _scopes():
-        scope.has_ended |= scope.stand_in is not None
+        scope.has_ended |= isinstance(scope, InMemory)
         backends.uninstall(scope)
 
 
 os.register_at_fork(after_in_child=_reset_after_fork)
 
 
-def scope_of(name: str) -> StoreScope | None:
-    """Returns the scope of the store that `name` means now; None if that store belongs to no test."""
-    return next((scope for scope in _scopes() if scope.claims(name)), None)
-
-
-def find(name: str) -> StandIn | None:
-    return None if (scope := scope_of(name)) is None else scope.stand_in
+def scope_of(name: str) -> StoreBackend:
+    """Returns the scope of the store that `name` means now, or the default backend if it has none."""
+    return next((scope for scope in _scopes() if scope.claims(name)), backends.RAY)
 
 
 @contextlib.contextmanager
 def installed(stand_in: StandIn, *, any_name: bool) -> Iterator[None]:
     """Lets clients find the stand-in during the block. Raises `ConfigError` if its name is taken."""
-    others = [each for each in _scopes() if isinstance(each, _InMemory)]
+    others = [each for each in _scopes() if isinstance(each, InMemory)]
     if any(each.name == stand_in.name or (any_name and each.any_name) for each in others):
         raise ConfigError(
             f"cannot create the in-memory store {stand_in.name!r}, because another store in memory has that name "
             "already, or both have any_name=True: use the existing store, or choose another name and leave out "
             "any_name"
         )
-    backends.install(scope := _InMemory(stand_in, any_name=any_name))
+    backends.install(scope := InMemory(stand_in, any_name=any_name))
     try:
         yield
     finally:
@@ -179,13 +178,3 @@ def scoped_on_ray(name: str) -> Iterator[StoreScope]:
     finally:
         scope.end()
         backends.uninstall(scope)
-
-
-def is_same_store(name: str, other: str) -> bool:
-    """Whether two names mean one store in this process."""
-    return (find(name) or backends.name_on_ray(name)) == (find(other) or backends.name_on_ray(other))
-
-
-def is_replaced(name: str) -> bool:
-    """Whether the name means a test's store, which the code under test neither starts nor stops."""
-    return find(name) is not None or backends.crash_test_store() is not None

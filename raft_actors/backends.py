@@ -13,6 +13,7 @@ Every client imports this module, which therefore imports the management of clus
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import IntEnum, auto
@@ -24,6 +25,7 @@ from raft_actors.client.discovery import CONNECT_TIMEOUT_S, RunningOptions, grou
 from raft_actors.client.shared_client import SharedClient, share_client
 from raft_actors.client.submitted import wait_for_submitted
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_or_default_s
+from raft_actors.common.clock import ACTOR_LEASE_S, ACTOR_LEASE_WAIT_S, COUNTS_SLEEP, LeaseTiming
 from raft_actors.errors import ConfigError
 from raft_actors.network.actors import connection, head_timeout, runtime_context
 from raft_actors.network.ray_internals import is_ray_client
@@ -54,6 +56,16 @@ class StoreBackend:
     limits: Any = None
     renewer: Any = None
     """A store's `Limits`, and the `Renewer` of its leases, if this backend decides them for its clients."""
+    lease_timing = LeaseTiming(lease_s=ACTOR_LEASE_S if COUNTS_SLEEP else 0, wait_s=ACTOR_LEASE_WAIT_S)
+    """If this system's clock stops while the machine sleeps, a durable actor could overrun its read lease without
+    noticing. Such an actor takes no lease, but still waits for the leases of others."""
+    alarms: set[Any] = set()  # noqa: RUF012
+    """The work that is due at a time of day. A test's clock waits for it (`Alarm`), and the real clock does not."""
+    has_operators = True
+    """Whether anybody reads the metrics and reports of the store's durable actors, or advice about later jobs."""
+    needs_ray = True
+    """Whether the store's clients, actors and hosts depend on this process's connection to Ray."""
+    has_ended = False
 
     def membership(self, name: str) -> Members:
         from raft_actors.cluster.caller.membership import Members  # noqa: PLC0415
@@ -70,9 +82,25 @@ class StoreBackend:
     def require_open(self) -> None:
         """Raises `UnknownStore` if this backend has ended."""
 
+    @contextmanager
+    def connecting(self) -> Iterator[None]:
+        """Wraps the creation of a client. Raises `UnknownStore` afterwards if this backend has ended meanwhile, because
+        the client may then have found the next test's store under the same name."""
+        try:
+            yield
+        finally:
+            self.require_open()
+
+    def at_end(self, owner: Any, end: Callable[[Any], None]) -> None:
+        """Has `end(owner)` called when this backend ends, unless `owner` is garbage by then. The default never ends."""
+
     def name_of(self, name: str) -> str:
         """Returns the name of the group that `name` means."""
         return name
+
+    def time_of_day_ms(self) -> int:
+        """Returns the milliseconds since 1970. Takes no lock."""
+        return time.time_ns() // 1_000_000
 
     def start[T](self, call: StartCall[T]) -> T:
         if is_ray_client():
@@ -92,7 +120,7 @@ class StoreBackend:
         """Returns a `kind`, which is a `kv.Client` or a `Group`, with these options and those of the running group.
         `own_options` gets the latter and the timeout in seconds, and returns what only this kind takes."""
         group = self.name_of(name)
-        with connecting_in(self):
+        with self.connecting():
             return self.run(lambda _: _connect(kind, group, connect_timeout_s, own_options, options), connect_timeout_s)
 
     def stop(self, name: str, **options: Any) -> None:
@@ -140,8 +168,10 @@ def _connect[T](
 class ProvidedBackend(StoreBackend):
     """A store that the code under test neither starts nor stops. It keeps running, so that the test can inspect it."""
 
+    has_operators = False
+
     def start[T](self, call: StartCall[T]) -> T:
-        with connecting_in(self):
+        with self.connecting():
             return call.attach()
 
     def stop(self, name: str, **options: Any) -> None:
@@ -158,7 +188,7 @@ class _CrashTestRun(ProvidedBackend):
         return store is not None and crash_test_store() is not None
 
     def admit(self, call: str) -> None:
-        if call.startswith("kv.admin."):  # these act on real files
+        if call.startswith(("kv.admin.", "kv.entities")):  # these act on real files, and start detached actors
             reject_in_crash_test(call)
 
     def name_of(self, name: str) -> str:
@@ -220,12 +250,12 @@ def backend_of(call: str, store: str | None = None) -> StoreBackend:
     return backend
 
 
-@contextmanager
-def connecting_in(backend: StoreBackend | None) -> Iterator[None]:
-    """Wraps the creation of a client. Raises `UnknownStore` afterwards if `backend` has ended meanwhile, because the
-    client may then have found the next test's store under the same name."""
-    try:
-        yield
-    finally:
-        if backend is not None:
-            backend.require_open()
+def backend_named(store: str) -> StoreBackend:
+    """Returns the backend of a store, for a question about it. A simulation's backends are skipped: they redirect or
+    reject only the public calls, and what was created before them keeps its store."""
+    return next(each for each in installed_backends() if each.precedence > Precedence.EXPLORE and each.claims(store))
+
+
+def is_same_store(name: str, other: str) -> bool:
+    """Whether two names mean one store in this process."""
+    return name == other or backend_named(name).name_of(name) == backend_named(other).name_of(other)

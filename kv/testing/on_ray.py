@@ -39,7 +39,7 @@ def ray_store(name: str = "default", *, config: Config | None = None, **options:
             this name, or an option is invalid.
         StartTimeout: The store did not start in time. Everything that was started is removed.
     """
-    if stand_ins.find(name) is not None:
+    if isinstance(stand_ins.scope_of(name), stand_ins.InMemory):
         raise ConfigError(
             f"cannot start the test store {name!r} on Ray, because a store in memory answers to that name: use "
             "kv_store or kv_ray_store in a test, not both"

@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import Context
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -53,6 +54,23 @@ def lease_clock_ms() -> int:
 def lease_clock_s() -> float:
     """Returns the time on `LEASE_CLOCK` in seconds."""
     return time.clock_gettime(LEASE_CLOCK)
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseTiming:
+    """The lengths of a durable actor's read lease and of the wait for its end, and the clock that measures both."""
+
+    lease_s: float
+    wait_s: float
+    now_s: Callable[[], float] = lease_clock_s
+    sleep: Callable[[float], object] = time.sleep
+
+    def sleep_until(self, time_s: float) -> None:
+        while (left_s := time_s - self.now_s()) > 0:
+            self.sleep(left_s)
+
+
+NO_LEASE: Final = LeaseTiming(lease_s=0, wait_s=0)
 
 
 class Clock(Protocol):

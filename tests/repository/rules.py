@@ -235,6 +235,25 @@ def _is_own_member(node: ast.Attribute) -> bool:
     return ast.unparse(node.value) in ("self", "super()")
 
 
+HARNESS_NAMES = ("raft_actors.backends.*", "raft_actors.kv.stand_ins.*")
+BACKEND_NAMES = tuple(f"raft_actors.backends.{name}" for name in ("StoreBackend", "backend_named", "is_same_store"))
+"""The exceptions, which are the same for every backend."""
+KNOW_A_HARNESS = (
+    "raft_actors/addons/durable_actors/survival/*",  # the crash test itself
+    "raft_actors/addons/durable_actors/entities/caller/in_memory.py",  # the hosts of a store in memory
+    "raft_actors/addons/durable_actors/entities/caller/handles.py",  # `route_to` chooses those hosts
+)
+
+
+def harnesses_in_add_ons(sources: Sources) -> Iterator[str]:
+    """No add-on imports a name that tells whether a test's store or a crash test is running."""
+    for file in sources.files:
+        if file.path.startswith("raft_actors/addons/") and not matches(file.path, KNOW_A_HARNESS):
+            for found in file.imports:
+                if matches(found.name, HARNESS_NAMES) and found.name not in BACKEND_NAMES:
+                    yield f"{file.path}: {found.name}: let the store's backend supply what differs in a test"
+
+
 NEEDS_THE_HEAD = (
     "ray.get_actor",
     "ray.nodes",

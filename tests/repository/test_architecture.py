@@ -18,6 +18,7 @@ RULES: tuple[Callable[[Sources], Iterator[str]], ...] = (
     rules.import_cycles,
     rules.banned_uses,
     rules.private_uses_of_the_client,
+    rules.harnesses_in_add_ons,
     rules.unbounded_head_calls,
     rules.missing_docstrings,
     rules.missing_inits,

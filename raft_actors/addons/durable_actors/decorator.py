@@ -440,8 +440,7 @@ def _sender(function: str, owner: object = None) -> LiveObject:
 def _missing_object_error(message: str) -> DurableActorError:
     """Returns the error for code that needs a durable object and has none. Also informs a running crash test (the
     `probe`), which then knows that the class cannot run without its decorator."""
-    if probing.probe is not None:
-        probing.probe.note_needs_decorator()
+    probing.probe.note_needs_decorator()
     return DurableActorError(message)
 
 

@@ -10,12 +10,11 @@ contract also lists what any file may import: helpers for time, Ray and recordin
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from raft_actors.backends import CRASH_TEST_PREFIX, connecting_in, crash_test_store, reject_in_crash_test
+from raft_actors.backends import StoreBackend, backend_named, is_same_store
 from raft_actors.client.operation_rows import LAST_OP_ID
 from raft_actors.client.remote_recorder import RemoteRecorder
 from raft_actors.client.shared_client import before_exit
@@ -59,9 +58,6 @@ from raft_actors.kv.recipes.subscription import ReadSubscription
 from raft_actors.kv.recipes.transaction import Transaction
 from raft_actors.kv.recipes.watch import PointInTimeRead
 from raft_actors.kv.recipes.watch_defaults import SILENCE_S
-from raft_actors.kv.stand_ins import StandIn, StoreScope, is_replaced, is_same_store
-from raft_actors.kv.stand_ins import find as find_stand_in
-from raft_actors.kv.stand_ins import scope_of as scope_of_name
 from raft_actors.recording.recorder import Recorder
 
 __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
@@ -164,21 +160,12 @@ __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
     "recorder_of",  # an actor's rows join those of its client
     "RemoteRecorder",  # only such a recorder takes them
     "LAST_OP_ID",  # a commit's row names the store's operation
-    # A test's store, which stands in for the store that a class names (kv/stand_ins.py).
-    "StandIn",  # the hosts of entities then run in the test's process
-    "stand_in_of",  # finds it by a client
-    "find_stand_in",  # or by a name
-    "StoreScope",  # objects and hosts end with their test
-    "scope_of",  # finds it by a client
-    "scope_of_name",  # or by a name
-    "connecting_in",  # an object never connects to the next test's store
-    "is_same_store",  # two names may mean one stand-in
-    "is_replaced",  # a test's actor is not monitored, and has no other job
-    "time_of_day_ms",  # timers follow the test's clock
+    # The store's backend, which answers whatever a test's store would answer differently (raft_actors/backends.py).
+    "backend_of_client",  # objects, timers and hosts end with it
+    "backend_named",  # an object has its store's name before it has a client
+    "is_same_store",  # two names may mean one store
+    "time_of_day_ms",  # timers follow the backend's clock
     "time_of_day_s",  # and so do the times of commits
-    "crash_test_store",  # the store of a run of `assert_survives_crashes`
-    "CRASH_TEST_PREFIX",  # names such stores
-    "reject_in_crash_test",  # such a run deploys no entities
 ]
 
 # -- how the client is set up -----------------------------------------------------------------------------------------
@@ -236,25 +223,16 @@ def client_like(store: Client, options: dict[str, Any]) -> Client:
     return unpickle_client(name, own_options | options, is_recorded)
 
 
-# -- a test's store ---------------------------------------------------------------------------------------------------
+# -- the backend -------------------------------------------------------------------------------------------------------
 
 
-def scope_of(store: Client) -> StoreScope | None:
-    """Returns the lifetime of the test to which the store belongs; None outside a test."""
-    return backend if isinstance(backend := store._endpoint.backend, StoreScope) else None
-
-
-def stand_in_of(store: Client) -> StandIn | None:
-    """Returns the in-memory store that a test uses in place of a real one; None for a real store."""
-    return None if (scope := scope_of(store)) is None else scope.stand_in
+def backend_of_client(store: Client) -> StoreBackend:
+    return store._endpoint.backend
 
 
 def time_of_day_ms(store: Client) -> int:
-    """Returns the milliseconds since 1970: real time, or the test's clock if the store is in memory."""
-    stand_in = stand_in_of(store)
-    if stand_in is not None:
-        return stand_in.time_of_day_ms()
-    return time.time_ns() // 1_000_000
+    """Returns the milliseconds since 1970."""
+    return store._endpoint.backend.time_of_day_ms()
 
 
 def time_of_day_s(store: Client) -> int:

@@ -60,8 +60,7 @@ class OwnStore:
         """The loaded old handles of other stores, by id. None until the first, since a host has many objects."""
 
     def owns(self, handle: StoreHandle) -> bool:
-        name = store_name_of(handle)
-        return name == self.client.group or is_same_store(name, self.client.group)
+        return is_same_store(store_name_of(handle), self.client.group)
 
     def warn_of(self, handle: StoreHandle) -> None:
         """Warns of an old handle of another store, which has just been loaded."""

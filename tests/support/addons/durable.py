@@ -14,14 +14,13 @@ from functools import wraps
 from typing import Any, TypeAlias
 
 from raft_actors import kv
-from raft_actors.addons.durable_actors.commit.lease import LeaseTiming
 from raft_actors.addons.durable_actors.commit.live import LiveObject
 from raft_actors.addons.durable_actors.layout import UNNAMED
 from raft_actors.addons.durable_actors.process.interface import LocalProcess
 from raft_actors.addons.durable_actors.wrapping.wrappers import instance_of
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
-from raft_actors.common.clock import ACTOR_LEASE_S, ACTOR_LEASE_WAIT_S
+from raft_actors.common.clock import ACTOR_LEASE_S, ACTOR_LEASE_WAIT_S, LeaseTiming
 from raft_actors.kv.calls import Calls
 from raft_actors.kv.config import Limits
 from raft_actors.kv.recipes.renewal import process_renewer

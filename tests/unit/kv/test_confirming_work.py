@@ -55,8 +55,8 @@ def fail(store: kv.Client, **options: Any) -> Future[int]:
 
 def answers_held_back() -> Any:
     """Returns a context manager during which the store in memory answers no submitted call."""
-    servers: Any = stand_ins.find("default")
-    return servers.lock
+    backend: Any = stand_ins.scope_of("default")
+    return backend.stand_in.lock
 
 
 def returned_jobs(store: kv.Client) -> int:

@@ -37,7 +37,20 @@ def test_explore_rejects_a_store_that_is_newer_than_it() -> None:
     with without_real_stores(rejections.append), pytest.raises(kv.ConfigError, match="not simulated") as failure:
         memory_store().__enter__()
     assert rejections == [failure.value]
-    assert stand_ins.scope_of("default") is None
+    assert stand_ins.scope_of("default") is backends.RAY
+
+
+def test_explore_hides_no_store_from_what_was_created_before() -> None:
+    with memory_store("jobs", any_name=True), without_real_stores(Mock()):
+        assert backends.backend_named("other") is stand_ins.scope_of("jobs")
+        assert backends.is_same_store("jobs", "other")
+
+
+@pytest.mark.parametrize("store", ["jobs", "other"])
+def test_a_crash_test_deploys_no_entities_on_any_store(store: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backends, "crash_test_store", lambda: "kv-crash-test-1")
+    with memory_store("jobs"), pytest.raises(kv.ConfigError, match="entities is not possible inside"):
+        backends.backend_named(store).admit("kv.entities")
 
 
 def test_no_store_in_memory_stands_in_for_a_group() -> None:

@@ -55,7 +55,7 @@ from raft_actors.addons.durable_actors.messages.schedule import OVERDUE_MS
 from raft_actors.addons.durable_actors.messages.stored import StoredMessage, is_failed_message, target_of_message
 from raft_actors.addons.durable_actors.process.actor_internals import actor_rows
 from raft_actors.addons.durable_actors.state.changes.tracker import read_index
-from raft_actors.addons.durable_actors.store import Client, Versioned, find_stand_in, measure, time_of_day_ms
+from raft_actors.addons.durable_actors.store import Client, Versioned, backend_named, measure, time_of_day_ms
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.common.checks import checked
 from raft_actors.common.clock import TimeLimit
@@ -229,9 +229,9 @@ def _runs_other_release(head: ActorHead, row: ActorTableRow | None) -> bool:
 def _ask_ray(group: str, actor_ids: Iterable[str]) -> dict[str, ActorTableRow | None]:
     """Returns the row of Ray's actor table for each id, or None for an actor that Ray does not know.
 
-    The result is empty for a test's in-memory store, without a connection to Ray, and if Ray's head node does not
-    answer. The store works without the head node, and so must the listing."""
-    if find_stand_in(group) is None and connection() is not None:
+    The result is empty if the store needs no Ray, without a connection to Ray, and if Ray's head node does not answer.
+    The store works without the head node, and so must the listing."""
+    if backend_named(group).needs_ray and connection() is not None:
         with contextlib.suppress(HeadUnreachable, UnsupportedEnvironment), head_timeout(silence_s=HEAD_SILENCE_S):
             return actor_rows(set(actor_ids))
     return {}

@@ -47,7 +47,7 @@ from raft_actors.addons.durable_actors.settings import DurableSettings
 from raft_actors.addons.durable_actors.start import cleanup
 from raft_actors.addons.durable_actors.start.dependencies import Dependencies
 from raft_actors.addons.durable_actors.start.starting import ClassFailed, Construction, ObjectBuilder
-from raft_actors.addons.durable_actors.store import scope_of
+from raft_actors.addons.durable_actors.store import backend_of_client
 from raft_actors.errors import RaftActorsError, Superseded, UnknownStore
 from raft_actors.kv.errors import ActorReplaced, DurableActorError
 
@@ -362,11 +362,9 @@ class ObjectLifecycle:
         if old is None and live.current.key.startswith(UNNAMED_OBJECTS):
             cleanup.delete_with(self, live.current.store, live.current.key)
         self._dependencies.on_built(live)
-        # Only a test's store has a scope. The object ends when that test ends.
-        scope = scope_of(live.current.store)
-        if scope is not None:
-            scope.at_end(live, _end_with_test)
-            scope.at_end(watchdog, lambda _: watchdog.check_now())  # the object may be freed by then
+        backend = backend_of_client(live.current.store)
+        backend.at_end(live, _end_with_store)
+        backend.at_end(watchdog, lambda _: watchdog.check_now())  # the object may be freed by then
         watchdog.watch(live)
         self._monitor.follow(live)
         self._warn_if_state_replaced(old, live)
@@ -388,8 +386,8 @@ def note_unknown_outcome(failure: RaftActorsError) -> None:
     failure.outcome = "unknown"
 
 
-def _end_with_test(live: LiveObject) -> None:
-    """Cancels the tasks of an object whose test store has ended."""
+def _end_with_store(live: LiveObject) -> None:
+    """Cancels the tasks of an object whose store has ended, as at the end of a test."""
     live.discard()
     watchdog.check_now()
 

@@ -26,37 +26,9 @@ call.
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Final
-
 from raft_actors.addons.durable_actors.layout import ENTITIES
-from raft_actors.addons.durable_actors.store import Client, stand_in_of
-from raft_actors.common.clock import ACTOR_LEASE_S, ACTOR_LEASE_WAIT_S, COUNTS_SLEEP, lease_clock_s
-
-
-@dataclass(frozen=True, slots=True)
-class LeaseTiming:
-    """The lengths of a lease and of the wait for its end, and the clock that measures both."""
-
-    lease_s: float
-    wait_s: float
-    now_s: Callable[[], float] = lease_clock_s
-    sleep: Callable[[float], object] = time.sleep
-
-    def sleep_until(self, time_s: float) -> None:
-        while (left_s := time_s - self.now_s()) > 0:
-            self.sleep(left_s)
-
-
-NO_LEASE: Final = LeaseTiming(lease_s=0, wait_s=0)
-ON_RAY = LeaseTiming(lease_s=ACTOR_LEASE_S if COUNTS_SLEEP else 0, wait_s=ACTOR_LEASE_WAIT_S)
-"""The timing with a real store. If this system's clock stops while the machine sleeps, a process could overrun its
-lease without noticing. Such a process takes no lease, but still waits for the leases of others."""
-IN_MEMORY = NO_LEASE
-"""The timing with a test's in-memory store. The waits would slow down every test that restarts an object. The tests of
-the lease replace this."""
+from raft_actors.addons.durable_actors.store import Client, backend_of_client
+from raft_actors.common.clock import NO_LEASE, LeaseTiming
 
 
 def timing_of(store: Client, key: str) -> LeaseTiming:
@@ -65,6 +37,4 @@ def timing_of(store: Client, key: str) -> LeaseTiming:
     Actors have leases, and entities do not. The holder of a head and the process that replaces that holder must agree
     on the timing, but a deletion knows only the state's key. So the key's prefix decides, and not the class of the
     object."""
-    if key.startswith(ENTITIES):
-        return NO_LEASE
-    return ON_RAY if stand_in_of(store) is None else IN_MEMORY
+    return NO_LEASE if key.startswith(ENTITIES) else backend_of_client(store).lease_timing

@@ -65,8 +65,8 @@ from raft_actors.addons.durable_actors.store import (
     add_changes,
     add_conditions,
     allow_overdraft,
+    backend_of_client,
     connect_again,
-    scope_of,
 )
 from raft_actors.common.retry import Backoff
 from raft_actors.errors import ClientClosed, OperationError, ServiceUnavailable, Superseded, UnknownStore
@@ -484,8 +484,7 @@ class CurrentInstance:
             except Superseded:  # this store will never answer, and its successor may have the commit
                 raise HeadChanged(is_in_doubt=True) from None
             except (OperationError, UnknownStore) as failure:
-                scope = scope_of(self.store)
-                if scope is not None and scope.has_ended:  # a test's store never comes back
+                if backend_of_client(self.store).has_ended:  # such a store never comes back
                     raise HeadChanged(is_in_doubt=True) from None
                 outage.pause(failure)
         if found is None or found.value not in (sent, barrier):

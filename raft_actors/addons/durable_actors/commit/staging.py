@@ -163,11 +163,9 @@ def write_atomically(
 
     The committer and a start call this. `current`: makes single commits, each of which compares the head key. In
     `changes`, the value `MISSING` removes a key."""
-    if probing.probe is not None:  # only in a crash test, which kills the process just before or after a commit
-        probing.probe.before_commit()
+    probing.probe.before_commit()
     _write(current, area, changes, outgoing, may_overdraw=may_overdraw)
-    if probing.probe is not None:
-        probing.probe.after_commit()
+    probing.probe.after_commit()
 
 
 def _write(

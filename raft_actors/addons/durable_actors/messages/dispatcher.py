@@ -35,11 +35,10 @@ from raft_actors.addons.durable_actors.store import (
     Batch,
     Client,
     PagedWatch,
+    backend_of_client,
     before_exit,
     decode_listed,
     scan_with_versions,
-    scope_of,
-    stand_in_of,
     time_of_day_ms,
     version_of,
     watch_in_pages,
@@ -113,9 +112,7 @@ class Dispatcher:
         until then, because an earlier message of its target could still be missing."""
         self._is_closed = False
 
-        # A stand-in is the in-memory store of a test, which has a simulated clock and needs no Ray.
-        stand_in = stand_in_of(store)
-        self._needs_ray = stand_in is None
+        self._backend = backend_of_client(store)
         self._ended_connection: str | None = None
         """The connection to Ray whose end has closed this dispatcher."""
 
@@ -125,21 +122,16 @@ class Dispatcher:
         """The targets whose deliveries are inside `suspending`."""
         self._ended_delivery_count = 0
         """How many deliveries have ended."""
-        self._alarms = set() if stand_in is None else stand_in.alarms
-        """The objects that a test's clock waits for when it advances. This dispatcher adds itself. With a real store,
-        nothing reads the set."""
 
-        scope = scope_of(store)
-        if scope is not None:  # the store belongs to a test, and ends with that test
-            scope.at_end(self, Dispatcher.close)
-        self._alarms.add(self)
+        self._backend.at_end(self, Dispatcher.close)
+        self._backend.alarms.add(self)
         _RUNNING.add(self)
         start_daemon("kv-durable-messages-watch", self._keep_watching)
         start_daemon("kv-durable-messages", self._keep_delivering)
 
     def close(self) -> None:
         """Starts no further delivery. Does not wait for the open ones."""
-        self._alarms.discard(self)
+        self._backend.alarms.discard(self)
         _RUNNING.discard(self)
         with self._changed:
             self._is_closed = True
@@ -149,7 +141,7 @@ class Dispatcher:
 
     def close_with_connection(self) -> None:
         """Closes this dispatcher before `ray.shutdown()`, unless its store needs no Ray."""
-        if self._needs_ray:
+        if self._backend.needs_ray:
             self._ended_connection = connection()
             self.close()
 

@@ -22,7 +22,7 @@ from raft_actors.addons.durable_actors.monitoring.notes import TEXT_CHARACTERS_M
 from raft_actors.addons.durable_actors.process import advice
 from raft_actors.addons.durable_actors.process.interface import Process
 from raft_actors.addons.durable_actors.settings import DurableSettings
-from raft_actors.addons.durable_actors.store import is_replaced
+from raft_actors.addons.durable_actors.store import backend_named
 from raft_actors.cluster.start_reports import StartReport, write_report
 from raft_actors.common.process import start_daemon
 from raft_actors.network.actors import head_timeout
@@ -39,7 +39,7 @@ actor that reports at the same moment may overwrite it."""
 
 
 class ActorMonitor:
-    """Monitors one process of an actor. Does nothing outside Ray, for an entity, or with a test's in-memory store."""
+    """Monitors one process of an actor. Does nothing outside Ray, for an entity, or if the store has no operators."""
 
     def __init__(
         self, settings: DurableSettings, process: Process, class_name: str, key: str | None, meter: ActorMeter
@@ -50,7 +50,7 @@ class ActorMonitor:
         self._settings = settings
         self._process = process
         self._class_name = class_name
-        self._is_on = process.has_own_process and not is_replaced(settings.store)
+        self._is_on = process.has_own_process and backend_named(settings.store).has_operators
         self._live: LiveObject | None = None
         if self._is_on and are_served():  # Ray serves metrics only if `prometheus_client` is installed
             metrics = ActorMetrics(settings.store, class_name)

@@ -56,11 +56,10 @@ from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.addons.durable_actors.state.objects.trials import is_due_to_placeholder
 from raft_actors.addons.durable_actors.store import (
     attributes_of,
-    connecting_in,
+    backend_named,
+    backend_of_client,
     recorder_of,
     register_types,
-    scope_of,
-    scope_of_name,
     time_of_day_s,
     value_bytes_max,
 )
@@ -116,9 +115,8 @@ class ObjectBuilder:
         history = dependencies.history
         self._groups = InitGroups(self._process, history.groups, history.note_groups)
         """The placement groups that `__init__` creates. Each build removes those of the previous `__init__`."""
-        self._scope = scope_of_name(settings.store)
-        """The test in which the object was created; None outside a test. If the first connection fails, a later attempt
-        must not connect to the store of the next test."""
+        self._backend = backend_named(settings.store)
+        """If the first connection fails, a later attempt must not connect to the store of the next test."""
         self.timers: Final = Timers()
         self._thread = BackgroundThread(dependencies.pool)
         self._store_lock = threading.Lock()
@@ -412,13 +410,12 @@ class ObjectBuilder:
     def _connect(self) -> CurrentInstance:
         """Connects to the store, and adds the meter's observers. Succeeds once in each instance."""
         succession = self._dependencies.succession
-        with connecting_in(self._scope):
+        with self._backend.connecting():
             key = succession.choose_key(self._construction.key)
             connection = self._dependencies.connect(self._settings)
-        scope = scope_of(connection.store)
-        if scope is not None:  # the store is a test's
-            scope.at_end(self.timers, Timers.close)
-            scope.at_end(self._thread, BackgroundThread.stop_lingering)
+        backend = backend_of_client(connection.store)
+        backend.at_end(self.timers, Timers.close)
+        backend.at_end(self._thread, BackgroundThread.stop_lingering)
         recorder = recorder_of(connection.store)
         if recorder.enabled:
             self.meter.record_with(self._dependencies.recording(recorder, self._process, key, self._class_name))

@@ -47,7 +47,7 @@ from raft_actors.addons.durable_actors.process.interface import Process
 from raft_actors.addons.durable_actors.settings import DurableSettings
 from raft_actors.addons.durable_actors.start import cleanup
 from raft_actors.addons.durable_actors.start.crashes import CrashHistory
-from raft_actors.addons.durable_actors.store import is_replaced
+from raft_actors.addons.durable_actors.store import backend_named
 from raft_actors.errors import ConfigError, IncompatibleVersion
 from raft_actors.kv.errors import ActorReplaced, DurableActorError
 
@@ -231,8 +231,7 @@ class ActorSuccession(StateSuccession):
         actors (cleanup.py)."""
         if self._rejects_other_jobs:
             self._history.note_load()  # sets `has_loaded`, so that a restart skips the check of the job
-        # `is_replaced`: the store is a test's store in memory, which has no next job.
-        if self._rejects_other_jobs and not is_replaced(self._settings.store):
+        if self._rejects_other_jobs and backend_named(self._settings.store).has_operators:
             warn_once(  # warn in this job already, because the next one may be a retry that nobody watches
                 "%s keeps its state under the name %r, so in a later job it will not start unless you choose: "
                 + CHOICES,

@@ -18,12 +18,13 @@ from ray import cloudpickle
 from raft_actors.addons.durable_actors.calls.methods import WRAPPED
 from raft_actors.addons.durable_actors.process import actor_internals
 from raft_actors.addons.durable_actors.process.ray_process import is_actor_factory
-from raft_actors.addons.durable_actors.store import Config, crash_test_store
+from raft_actors.addons.durable_actors.store import Config
 from raft_actors.addons.durable_actors.survival.driver import CrashTestCase, dumps
 from raft_actors.addons.durable_actors.survival.failure import CrashTestFailed
 from raft_actors.addons.durable_actors.survival.runs import scenario_runner
 from raft_actors.addons.durable_actors.survival.verdict import CrashTest, sample_points
 from raft_actors.addons.durable_actors.wrapping.wrappers import SETTINGS
+from raft_actors.backends import crash_test_store
 from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import checked, number
 from raft_actors.common.signatures import annotation_advice

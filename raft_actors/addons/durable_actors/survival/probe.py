@@ -24,9 +24,9 @@ from raft_actors.addons.durable_actors.process import actor_internals, probing
 from raft_actors.addons.durable_actors.process.ray_process import StreamFailed
 from raft_actors.addons.durable_actors.state.changes.attributes import saved_attributes
 from raft_actors.addons.durable_actors.state.warnings.losses import find_losses
-from raft_actors.addons.durable_actors.store import crash_test_store
 from raft_actors.addons.durable_actors.survival.monitor import CONSTRUCTOR, LISTED_MAX
 from raft_actors.addons.durable_actors.wrapping.wrappers import SETTINGS, instance_of
+from raft_actors.backends import crash_test_store
 from raft_actors.kv.errors import Interrupted
 from raft_actors.network.actors import find_actor, result_of, runtime_context
 
@@ -52,8 +52,10 @@ def ask_monitor(event: str, *details: object) -> bool:
     return bool(result_of(_send_event(event, *details), MONITOR_TIMEOUT_S))
 
 
-class _Probe(logging.Handler):
+class _Probe(logging.Handler, probing.CrashProbe):
     """The `CrashProbe` of this process."""
+
+    allows_write_behind = False
 
     def __init__(self, *, is_plain: bool) -> None:
         super().__init__(logging.WARNING)

@@ -23,12 +23,13 @@ from typing import Any, Final
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raft_actors.addons.durable_actors.store import CRASH_TEST_PREFIX, Client, Config, unreserved
+from raft_actors.addons.durable_actors.store import Client, Config, unreserved
 from raft_actors.addons.durable_actors.survival.driver import RunOrder, ScenarioEnding
 from raft_actors.addons.durable_actors.survival.leftovers import CLEAN_UP_S, clear_job, remove_abandoned_stores
 from raft_actors.addons.durable_actors.survival.monitor import CrashMonitor, CrashPoint, RunNotes
 from raft_actors.addons.durable_actors.survival.probe import MONITOR_TIMEOUT_S, monitor_name
 from raft_actors.addons.durable_actors.survival.verdict import ScenarioRun
+from raft_actors.backends import CRASH_TEST_PREFIX
 from raft_actors.kv.testing.on_ray import connected_ray, ray_store
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import (

@@ -306,9 +306,7 @@ def _is_facade(new: object) -> bool:
     - An object that a method creates with `type(self)(...)`. It would have the same key as its creator, and take the
       creator's state over. But if the class's `key=` is a function, the new object can have its own key, and is a
       facade."""
-    if live_object_of(new) is not None:
-        return False
-    if probing.probe is not None and probing.probe.is_plain:
+    if live_object_of(new) is not None or probing.probe.is_plain:
         return False
     creator = live_object_of(running_object())
     # `constructor.is_open`: the creator is still in its `__init__` or its load.
@@ -409,9 +407,7 @@ def _new_instance(
         on_built=on_built,
         before_call=messages.resume,
     )
-    # A crash test (`probing.probe`) compares the actor's results with those of the plain class. Write-behind may lose
-    # answered calls in a crash, which would hide every other difference, so a crash test turns it off.
-    if settings.write_behind_s is None or probing.probe is not None:
+    if settings.write_behind_s is None or not probing.probe.allows_write_behind:
         instance = DurableInstance(construction, settings, dependencies)
     else:
         dependencies = replace(dependencies, records=WriteBehindCalls, new_object=WriteBehindObject)

@@ -17,8 +17,8 @@ import ray
 from ray.exceptions import RayActorError
 
 from raft_actors import kv
-from raft_actors.addons.durable_actors.commit import lease
 from raft_actors.addons.durable_actors.commit.live import live_object_of
+from raft_actors.backends import RAY
 from raft_actors.common.clock import ACTOR_LEASE_WAIT_S
 from tests.campaigns.addons.durable_actors.subjects import STORE, TIMEOUT_S
 
@@ -28,7 +28,7 @@ OLD: Final = "old"
 
 def set_wait(*, waits: bool) -> None:
     """Affects this process, also an actor that has connected already. With a wait of 0, no mark would be written."""
-    object.__setattr__(lease.ON_RAY, "wait_s", ACTOR_LEASE_WAIT_S if waits else 1e-9)
+    object.__setattr__(RAY.lease_timing, "wait_s", ACTOR_LEASE_WAIT_S if waits else 1e-9)
 
 
 @kv.durable(store=STORE, key=KEY)

@@ -8,7 +8,6 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.addons.durable_actors.calls import lifecycle
-from raft_actors.addons.durable_actors.commit import lease
 from raft_actors.addons.durable_actors.process import advice
 from raft_actors.addons.durable_actors.start import crashes
 from raft_actors.addons.durable_actors.wrapping import wrappers
@@ -54,7 +53,7 @@ def as_on_ray(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def leases(monkeypatch: pytest.MonkeyPatch) -> LeaseClock:
     """Objects take leases and wait for them as on Ray, but by a fake clock."""
-    monkeypatch.setattr(lease, "IN_MEMORY", (clock := LeaseClock()).timing)
+    monkeypatch.setattr(stand_ins.InMemory, "lease_timing", (clock := LeaseClock()).timing)
     return clock
 
 

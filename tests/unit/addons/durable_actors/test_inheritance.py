@@ -189,7 +189,7 @@ def test_equal_job_ids_of_two_clusters_are_two_jobs(monkeypatch: pytest.MonkeyPa
 def test_only_the_first_start_of_an_undecided_actor_announces_the_question(
     settings: dict[str, Any], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raft_actors.addons.durable_actors.start.succession.is_replaced", lambda _: False)
+    monkeypatch.setattr("raft_actors.kv.stand_ins.InMemory.has_operators", True)
     monkeypatch.setattr(lifecycle, "ActorMonitor", mock.Mock())
     monkeypatch.setattr(cleanup, "in_background", lambda job: job())
     for _ in range(2):

@@ -345,7 +345,7 @@ def test_the_dispatcher_ends_with_ray_and_returns_at_a_call_on_the_next_connecti
     (actor := diary()).later("tea", delay_s=1)
     disconnecting.run_hooks()
     [dispatcher] = rig.alarms  # a store in memory needs no Ray
-    monkeypatch.setattr(dispatcher, "_needs_ray", True)
+    monkeypatch.setattr(dispatcher._backend, "needs_ray", True)
     disconnecting.run_hooks()
     assert not rig.alarms
     until(lambda: not any("messages" in thread.name for thread in threading.enumerate()))

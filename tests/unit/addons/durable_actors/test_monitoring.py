@@ -38,6 +38,7 @@ from raft_actors.addons.durable_actors.monitoring.notes import NotesWriter
 from raft_actors.addons.durable_actors.process import advice
 from raft_actors.addons.durable_actors.start.crashes import CrashHistory
 from raft_actors.addons.durable_actors.store import measure, time_of_day_s, unreserved
+from raft_actors.backends import RAY
 from raft_actors.cluster import start_reports
 from raft_actors.cluster.keeper.metrics import restart_samples
 from raft_actors.cluster.start_reports import StartReport, write_report
@@ -81,7 +82,7 @@ def repeated() -> list[str]:
 def ray_answering(answer: object) -> Iterator[None]:
     """Lets the listing ask Ray, although the store is in memory."""
     with (
-        mock.patch.multiple(listing, connection=str, find_stand_in=lambda _: None),
+        mock.patch.multiple(listing, connection=str, backend_named=lambda _: RAY),
         mock.patch.object(ray_internals, "actor_row", side_effect=repeat(answer)),
     ):
         yield

@@ -24,6 +24,7 @@ from raft_actors import kv
 from raft_actors.addons.durable_actors.commit import staging
 from raft_actors.addons.durable_actors.process import probing
 from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, Timers
+from raft_actors.addons.durable_actors.survival.probe import _Probe
 from raft_actors.addons.durable_actors.wrapping import ray_methods
 from raft_actors.addons.durable_actors.wrapping.wrappers import instance_of
 from raft_actors.addons.durable_actors.write_behind import answering_early, deferring
@@ -331,7 +332,7 @@ def test_a_retried_call_is_noted_before_it_begins(rig: DurableRig) -> None:
 
 
 def test_a_crash_test_turns_write_behind_off(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(probing, "probe", mock.Mock(is_plain=False))
+    monkeypatch.setattr(probing, "probe", mock.Mock(is_plain=False, allows_write_behind=_Probe.allows_write_behind))
     jobs = durable()()
     with kv.committed(jobs):
         jobs.add("a")

@@ -42,7 +42,7 @@ from raft_actors.addons.durable_actors.process.advice import LOG, warn_once
 from raft_actors.addons.durable_actors.process.ray_process import is_actor_factory
 from raft_actors.addons.durable_actors.settings import DurableSettings, Method
 from raft_actors.addons.durable_actors.state.changes.fingerprints import fingerprint
-from raft_actors.addons.durable_actors.store import reject_in_crash_test
+from raft_actors.addons.durable_actors.store import backend_named
 from raft_actors.addons.durable_actors.wrapping.wrappers import FORWARDS, SETTINGS, is_async_class, methods_of
 from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import DURATION, TIME_LIMIT, checked
@@ -125,7 +125,7 @@ def entities(
     }
     _require_valid(name, hosts=hosts, live_max=live_max, max_pending_calls=max_pending_calls)
     if not is_in_a_host():
-        reject_in_crash_test("kv.entities")
+        backend_named(settings.store).admit("kv.entities")
         options = checked_options(ray_actor_options) if ray_actor_options else {}
         plan = _new_plan(durable_class, options, **limits)
         spec = HostSpec(durable_class, options, start_timeout_s)

@@ -37,7 +37,7 @@ from raft_actors.addons.durable_actors.messages.backlog import wait_until_none_i
 from raft_actors.addons.durable_actors.scheduling.arguments import Arguments
 from raft_actors.addons.durable_actors.scheduling.scheduler import running_object
 from raft_actors.addons.durable_actors.scheduling.waiting import is_on_event_loop, submit_once
-from raft_actors.addons.durable_actors.store import Client, loop_waiter_of, run, scope_of_name, thread_waiter_of
+from raft_actors.addons.durable_actors.store import Client, loop_waiter_of, run, thread_waiter_of
 from raft_actors.addons.durable_actors.store_handles import CollectionHandle
 from raft_actors.addons.durable_actors.stored_names import note_old_handle
 from raft_actors.client.timeouts import limit_s
@@ -45,6 +45,7 @@ from raft_actors.common.checks import checked, number
 from raft_actors.common.clock import TimeLimit
 from raft_actors.errors import IncompatibleVersion, RaftActorsError, Timeout
 from raft_actors.kv.errors import DurableActorError, InvalidArgument, UseAio
+from raft_actors.kv.stand_ins import InMemory, scope_of
 from raft_actors.network.actors import connection
 from raft_actors.network.names import shell_command
 
@@ -67,7 +68,7 @@ if TYPE_CHECKING:
 
 class _CachedRoute(NamedTuple):
     environment: object
-    """The running test, if any, and the connection to Ray. If either has changed, `route_to` makes a new route."""
+    """The store's backend, and its connection to Ray. If either has changed, `route_to` makes a new route."""
     route: CollectionRoute
 
 
@@ -79,20 +80,15 @@ _ROUTES_LOCK: Final = threading.Lock()
 def route_to(store: str, name: str) -> CollectionRoute:
     """Returns this process's route to the collection. All handles share the route, so that two handles of one entity
     keep their calls in one order."""
-    # `scope` is None unless a test owns the store. `stand_in` is that test's in-memory store, if it uses one.
-    scope = scope_of_name(store)
-    stand_in = None if scope is None else scope.stand_in
-    ray_connection = None if stand_in else connection()
-    environment = (scope, ray_connection)
-    if scope and stand_in:
-        store = scope.name  # a store in memory may answer to any name
+    backend = scope_of(store)
+    store, environment = backend.name_of(store), (backend, backend.needs_ray and connection())
     with _ROUTES_LOCK:
         cached = _ROUTES.get((store, name))
-        if cached is not None and cached.environment == environment:
-            return cached.route
-        route = MemoryRoute(name, scope, stand_in) if scope and stand_in else RayRoute(store, name)
-        _ROUTES[store, name] = _CachedRoute(environment, route)
-        return route
+        if cached is None or cached.environment != environment:
+            # A backend cannot supply the route, because the store does not import its add-ons.
+            route = MemoryRoute(backend, name) if isinstance(backend, InMemory) else RayRoute(store, name)
+            cached = _ROUTES[store, name] = _CachedRoute(environment, route)
+        return cached.route
 
 
 def blocking[T](job: Callable[[], T]) -> T:

@@ -36,9 +36,9 @@ from raft_actors.addons.durable_actors.entities.routes import CollectionRoute, H
 from raft_actors.addons.durable_actors.process.interface import LocalProcess
 from raft_actors.addons.durable_actors.scheduling.arguments import Arguments
 from raft_actors.addons.durable_actors.scheduling.copies import pickled_copy
-from raft_actors.addons.durable_actors.store import StandIn, StoreScope
 from raft_actors.common.process import start_daemon
 from raft_actors.kv.errors import DurableActorError
+from raft_actors.kv.stand_ins import InMemory
 
 END_S: Final = 5.0
 """The most seconds that the end of a test waits for a host, whose event loop may be blocked."""
@@ -114,7 +114,7 @@ class MemoryHost(Host):
 
     def __init__(self, route: MemoryRoute, plan: CollectionPlan, cls: type, index: int) -> None:
         super().__init__(
-            cls, route.store_name, route.name, plan, index, LocalProcess(key=None), route.stand_in.renewer.clock_s
+            cls, route.store_name, route.name, plan, index, LocalProcess(key=None), route.backend.renewer.clock_s
         )
         self._route = route
         self.loop: Final = asyncio.get_running_loop()
@@ -348,12 +348,12 @@ class MemoryRoute(CollectionRoute):
     """Supplies the steps for which a `CollectionRoute` otherwise needs Ray. Belongs to one test's store, and its hosts
     end with that store."""
 
-    def __init__(self, name: str, scope: StoreScope, stand_in: StandIn) -> None:
-        super().__init__(scope.name, name)
-        self.stand_in: Final = stand_in
+    def __init__(self, backend: InMemory, name: str) -> None:
+        super().__init__(backend.name, name)
+        self.backend: Final = backend
         self.actors: Final[dict[HostId, MemoryActor]] = {}
         """The running hosts."""
-        scope.at_end(self, MemoryRoute._end_with_test)
+        backend.at_end(self, MemoryRoute._end_with_store)
 
     def find(self, host: HostId) -> MemoryActor | None:
         """Returns the host's handle, or None if that host is not running."""
@@ -372,11 +372,11 @@ class MemoryRoute(CollectionRoute):
                     continue
                 start = partial(MemoryHost.start, self, plan, spec.cls, host.index)
                 self.actors[host] = MemoryActor(start, partial(self._forget, host))
-                self.stand_in.alarms.add(self.actors[host])  # the test's clock now calls the actor's `settle`
+                self.backend.alarms.add(self.actors[host])  # the test's clock now calls the actor's `settle`
         return True
 
     def _forget(self, host: HostId) -> None:
-        self.stand_in.alarms.discard(self.actors.pop(host, None))
+        self.backend.alarms.discard(self.actors.pop(host, None))
 
     def _unfinished(self, references: Collection[LocalAnswer], timeout_s: float = 0) -> set[LocalAnswer]:
         """Stands in for `ray.wait`: returns the calls that have not ended within `timeout_s`."""
@@ -388,7 +388,7 @@ class MemoryRoute(CollectionRoute):
         """Ends a host permanently."""
         handle.kill()
 
-    def _end_with_test(self) -> None:
+    def _end_with_store(self) -> None:
         """Ends the route's threads: the one that helps to keep calls in order (entities/order.py), and the hosts'."""
         self._open_calls.stop_lingering()
         actors = list(self.actors.values())

@@ -39,7 +39,7 @@ from raft_actors.addons.durable_actors.process import actor_internals, package_f
 from raft_actors.addons.durable_actors.process.advice import LOG
 from raft_actors.addons.durable_actors.process.class_pickle import pickled_class
 from raft_actors.addons.durable_actors.process.ray_process import find_actor
-from raft_actors.addons.durable_actors.store import scope_of
+from raft_actors.addons.durable_actors.store import backend_of_client
 from raft_actors.common.process import repeating
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.errors import DurableActorError
@@ -73,8 +73,7 @@ class RayRoute(CollectionRoute):
     def __init__(self, store_name: str, name: str) -> None:
         super().__init__(store_name, name)
         self._connection = connection()
-        self._plans_of_test: list[CollectionPlan] = []
-        """The plans whose hosts this route has started on a test's store, for `_end_with_test`."""
+        self._started_hosts: set[HostId] = set()
 
     def find(self, host: HostId) -> HostHandle | None:
         """Returns the host's handle, or None if Ray has no actor of that name. Raises `HeadUnreachable`."""
@@ -165,10 +164,8 @@ class RayRoute(CollectionRoute):
         factory: Any = ray.remote(type(f"{plan.class_name}Host", (HostActor,), {"setup": setup}))
         # Send raft-actors along with the class, for nodes that do not have it installed.
         actor_internals.export_class(factory, package_files.with_installer)
-        scope = scope_of(self.store)  # None unless the store belongs to a test
-        if scope is not None:  # a detached host would outlive the test
-            self._plans_of_test.append(plan)
-            scope.at_end(self, RayRoute._end_with_test)
+        self._started_hosts.update(plan.newest_hosts())
+        backend_of_client(self.store).at_end(self, RayRoute._end_with_store)  # a detached host would outlive a test
         # Add the process's niceness, and each host's preferred node, to the user's options.
         options = placed_options(self.store_name, self.name, with_priority(spec.actor_options), plan.hosts)
         return [
@@ -214,12 +211,10 @@ class RayRoute(CollectionRoute):
         """Ends a host permanently."""
         ray.kill(handle)
 
-    def _end_with_test(self) -> None:
-        """Ends the hosts that a test has started, unless the test has closed this route's connection to Ray."""
-        if connection() != self._connection:
-            return
-        for plan in self._plans_of_test:
-            self.end_hosts(plan.newest_hosts())
+    def _end_with_store(self) -> None:
+        """Ends the hosts that this route has started, unless its connection to Ray has ended."""
+        if connection() == self._connection:
+            self.end_hosts(self._started_hosts.copy())
 
 
 def host_name(store: str, name: str, host: HostId) -> str:
