@@ -8,29 +8,23 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import asdict, replace
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from raft_actors.addons.durable_actors.admin.copying import copy_durable
-from raft_actors.addons.durable_actors.admin.inspection import read_durable
-from raft_actors.addons.durable_actors.admin.listing import DurableState, list_durable
-from raft_actors.addons.durable_actors.admin.repairing import (
-    DurableMessage,
-    list_messages,
-    remove_message,
-    repeat_message,
-)
 from raft_actors.addons.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
-from raft_actors.addons.durable_actors.deleting import delete_durable
 from raft_actors.addons.durable_actors.layout import ENTITIES
-from raft_actors.addons.durable_actors.store import Client, Encoded
 from raft_actors.analysis.exit_codes import No
 from raft_actors.errors import HeadUnreachable, NotFound, OperationError
 from raft_actors.kv.cli.keys import YesNoDataCommand, pickle_option
 from raft_actors.kv.cli.options import Common, DataCommand, command_options, say
 from raft_actors.kv.cli.render import ago, cell, document_text, rows_text, to_json_types
 from raft_actors.network.names import shell_command
+
+if TYPE_CHECKING:
+    from raft_actors.addons.durable_actors.admin.listing import DurableState
+    from raft_actors.addons.durable_actors.admin.repairing import DurableMessage
+    from raft_actors.addons.durable_actors.store import Client
 
 COLUMNS: Final = ("key", "class_name", "version", "status", "restarts", "size", "quota_use", "last_commit")
 COLLECTION_COLUMNS: Final = ("live", "sleeping", "overdue", "failing")
@@ -54,6 +48,7 @@ def actors(common: Common, prefix: str) -> None:
     A collection of entities is one row, which also counts its live and sleeping entities, and its overdue and failing
     messages. The PREFIX .entities/NAME/ lists its entities one by one, each as active or sleeping.
     """
+    from raft_actors.addons.durable_actors.admin.listing import list_durable
     from raft_actors.addons.durable_actors.cli.findings import other_release_problems
 
     with common.store() as store:
@@ -134,7 +129,8 @@ def actor(
 
     Exit code: 0 on success, 1 if there is no such actor, 2 after any other error.
     """
-    from raft_actors.addons.durable_actors.admin.inspection import is_collection
+    from raft_actors.addons.durable_actors.admin.inspection import is_collection, read_durable
+    from raft_actors.addons.durable_actors.deleting import delete_durable
 
     if entity_id is not None:
         key = state_prefix(key.removeprefix(ENTITIES).removesuffix("/")) + entity_id
@@ -164,8 +160,10 @@ def actor(
 def _description(store: Client, key: str, output: str) -> str:
     """Renders the actor's summary, attributes and warnings. Raises `NotFound` if there is no such actor."""
     from raft_actors.addons.durable_actors.admin.inspection import is_collection, read_with_sizes
-    from raft_actors.addons.durable_actors.admin.listing import describe_actors, listed_actors
+    from raft_actors.addons.durable_actors.admin.listing import describe_actors, list_durable, listed_actors
+    from raft_actors.addons.durable_actors.admin.repairing import list_messages
     from raft_actors.addons.durable_actors.cli.findings import current_warnings
+    from raft_actors.addons.durable_actors.store import Encoded
 
     # A listing is by prefix, so its first row may have a longer key.
     if is_collection(key):
@@ -232,6 +230,8 @@ def messages(
 
     Exit code: 0 on success, 1 if there is no such message, 2 after any other error.
     """
+    from raft_actors.addons.durable_actors.admin.repairing import list_messages, repeat_message
+
     if (repeated_id, removed_id) != (None, None) and (key is None or None not in (repeated_id, removed_id)):
         raise click.UsageError("Pass the message's target as KEY, and either --repeat or --remove.")
     with common.store(allow_pickle=allow_pickle) as store:
@@ -253,6 +253,9 @@ def messages(
 
 
 def _remove_message(store: Client, key: str, message_id: str, *, allow_pickle: bool) -> DurableMessage:
+    from raft_actors.addons.durable_actors.admin.repairing import list_messages, remove_message
+    from raft_actors.addons.durable_actors.store import Encoded
+
     listed = () if allow_pickle else list_messages(store, key, with_arguments=True)
     if any((x.target, x.id, type(x.arguments)) == (key, message_id, Encoded) for x in listed):
         raise click.UsageError(
@@ -289,6 +292,8 @@ def copy_actor(common: Common, source: str, target: str, from_store: str | None)
     SOURCE and TARGET are keys, as listed by `raft-kv actors`. The copy includes the remembered calls, and replaces the
     state of TARGET, all or nothing. Both actors may be running, unless SOURCE has a lower version than TARGET.
     """
+    from raft_actors.addons.durable_actors.admin.copying import copy_durable
+
     with common.store() as store, replace(common, name=from_store or common.name).store() as origin:
         copy_durable(store, source, target, from_store=origin)
     say(f"Copied the state of durable actor {source!r} to {target!r}.")
