@@ -27,15 +27,7 @@ from raft_actors.analysis.stats.outages import describe_outages, faults_with_gap
 from raft_actors.analysis.stats.parts import CAUSES, SLOW_MS, explain, has_parts, program_spans, slowest_spans
 from raft_actors.analysis.stats.replication import snapshots
 from raft_actors.analysis.stats.summary import summary
-from raft_actors.analysis.wording import (
-    CALLED,
-    actor_name,
-    counted,
-    duration,
-    fault_name,
-    main_phase,
-    percent,
-)
+from raft_actors.analysis.wording import CALLED, actor_name, counted, duration, fault_name, main_phase, percent
 from raft_actors.recording.schema import (
     ACTIVATION,
     DURABLE_KEYS,

@@ -34,13 +34,7 @@ from benchmarks.addons.durable.comparison import (
     measure_durable,
 )
 from benchmarks.addons.durable.rivals.comparison import COUNTER_SHAPES, counter_rows, run_counters
-from benchmarks.addons.entities.comparison import (
-    PARTS,
-    entity_figures,
-    factor_rows,
-    result_rows,
-    run_entities,
-)
+from benchmarks.addons.entities.comparison import PARTS, entity_figures, factor_rows, result_rows, run_entities
 from benchmarks.against import cpu_rows, gain_rows, reached, run_against, running_sides
 from benchmarks.archiving import local_s3, run_archive, run_day
 from benchmarks.bad_networks import TRIALS

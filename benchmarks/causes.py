@@ -21,14 +21,7 @@ from raft_actors.analysis.stats.parts import COLUMNS
 from raft_actors.recording.schema import OPS, PARTS_SINCE_FORMAT
 from tests.support.measuring.figures import Figure
 from tests.support.measuring.stores import fresh_store
-from tests.support.simulation.episodes import (
-    DELAY_MS,
-    INJECTIONS,
-    NONE,
-    labelled,
-    put_for,
-    simulated_episode,
-)
+from tests.support.simulation.episodes import DELAY_MS, INJECTIONS, NONE, labelled, put_for, simulated_episode
 
 
 def _slow(puts: pd.DataFrame) -> pd.DataFrame:

@@ -17,13 +17,7 @@ from raft_actors.client.limits import BATCH_FRAMING_BYTES, require_capacity_for_
 from raft_actors.common.checks import checked, typed
 from raft_actors.config import MIB, RECORD_BYTES_MAX, RaftConfig, check_record_bytes_max, require_positive
 from raft_actors.errors import ConfigError, IncompatibleVersion
-from raft_actors.kv.errors import (
-    BATCH_TOO_LARGE,
-    KEY_INVALID,
-    KEY_TOO_LARGE,
-    LEASE_TTL_INVALID,
-    VALUE_TOO_LARGE,
-)
+from raft_actors.kv.errors import BATCH_TOO_LARGE, KEY_INVALID, KEY_TOO_LARGE, LEASE_TTL_INVALID, VALUE_TOO_LARGE
 from raft_actors.network.names import MIGRATION
 from raft_actors.protocol.codec import require_whole
 from raft_actors.server import settings as application_settings

@@ -11,17 +11,7 @@ from collections.abc import Sequence
 from itertools import accumulate
 from math import ceil, inf
 
-from raft_actors.analysis.checker.history import (
-    UNSEEN,
-    Call,
-    Deleted,
-    Found,
-    Op,
-    Outcome,
-    Written,
-    appends_as,
-    size_of,
-)
+from raft_actors.analysis.checker.history import UNSEEN, Call, Deleted, Found, Op, Outcome, Written, appends_as, size_of
 
 
 def has_impossible_size(calls: Sequence[Call], *, begins_empty: bool) -> bool:

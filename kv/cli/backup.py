@@ -24,15 +24,7 @@ from raft_actors.common.system import sync
 from raft_actors.config import MIB
 from raft_actors.errors import MembershipError
 from raft_actors.kv.cli.dump_format import dump_lines
-from raft_actors.kv.cli.options import (
-    Commands,
-    Common,
-    command_options,
-    confirm,
-    say,
-    stdin,
-    storage_option,
-)
+from raft_actors.kv.cli.options import Commands, Common, command_options, confirm, say, stdin, storage_option
 from raft_actors.kv.cli.progress import showing_progress, unlogged
 from raft_actors.kv.cli.render import rows_text
 from raft_actors.kv.cli.start_options import (

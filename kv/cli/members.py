@@ -14,12 +14,7 @@ import click
 from raft_actors import kv
 from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.core.configuration import majority
-from raft_actors.kv.cli.options import (
-    Commands,
-    Common,
-    command_options,
-    say,
-)
+from raft_actors.kv.cli.options import Commands, Common, command_options, say
 from raft_actors.kv.cli.progress import showing_progress
 
 if TYPE_CHECKING:

@@ -23,10 +23,7 @@ from raft_actors.kv.cli.members import losses
 from raft_actors.kv.cli.options import Common, command_options, confirm, say
 from raft_actors.kv.cli.progress import showing_progress
 from raft_actors.kv.cli.render import document_text, rows_text
-from raft_actors.kv.cli.start_options import (
-    start_arguments,
-    start_options,
-)
+from raft_actors.kv.cli.start_options import start_arguments, start_options
 from raft_actors.network.head import note_change
 from raft_actors.network.names import keeper_name, peer_name, shell_command
 

@@ -26,14 +26,7 @@ from raft_actors.client.operation import Request
 from raft_actors.client.shared_client import thread_guard
 from raft_actors.common.clock import TimeLimit
 from raft_actors.common.closing import Closing
-from raft_actors.errors import (
-    ClientClosed,
-    NoQuorum,
-    RaftActorsError,
-    ServiceUnavailable,
-    Superseded,
-    Timeout,
-)
+from raft_actors.errors import ClientClosed, NoQuorum, RaftActorsError, ServiceUnavailable, Superseded, Timeout
 from raft_actors.kv.calls import NEVER, POLL_S, Late, Mailbox, Waiter
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.watch import WAIT_QUEUE, News

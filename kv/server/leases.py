@@ -18,12 +18,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raft_actors.kv.errors import (
-    GRANTS_PAUSED,
-    LEASE_ENDED,
-    LEASE_FULL,
-    TOO_MANY_LEASES,
-)
+from raft_actors.kv.errors import GRANTS_PAUSED, LEASE_ENDED, LEASE_FULL, TOO_MANY_LEASES
 from raft_actors.kv.protocol.encoded import ITEM
 from raft_actors.kv.server.deadlines import Deadlines
 

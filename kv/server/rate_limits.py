@@ -17,11 +17,7 @@ from contextlib import contextmanager
 from struct import Struct
 from typing import Final, NamedTuple
 
-from raft_actors.kv.errors import (
-    BURST_EXCEEDED,
-    RATE_EXCEEDED,
-    TOO_MANY_LIMITERS,
-)
+from raft_actors.kv.errors import BURST_EXCEEDED, RATE_EXCEEDED, TOO_MANY_LIMITERS
 from raft_actors.kv.protocol.encoded import OVERFLOW, ValueKind
 from raft_actors.kv.protocol.names import (
     COUNT_MAX,

@@ -28,17 +28,7 @@ from dataclasses import fields, is_dataclass
 from enum import Enum
 from itertools import islice
 from types import NoneType, UnionType
-from typing import (
-    Any,
-    Final,
-    NewType,
-    NoReturn,
-    TypeAlias,
-    Union,
-    get_args,
-    get_origin,
-    get_type_hints,
-)
+from typing import Any, Final, NewType, NoReturn, TypeAlias, Union, get_args, get_origin, get_type_hints
 
 import msgpack
 from xxhash import xxh3_64_intdigest

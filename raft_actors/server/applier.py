@@ -46,13 +46,7 @@ from raft_actors.server.machine import BatchMachine, StateMachine, contained
 from raft_actors.server.proposals import EndedAttempts, Proposal, Proposals
 from raft_actors.server.reads import ReadLease, Reads
 from raft_actors.server.sessions import Sessions
-from raft_actors.server.settings import (
-    HASH_POINT_INTERVAL,
-    HASH_POINT_PERIOD_MS,
-    HostLimits,
-    SessionLimits,
-    Ticket,
-)
+from raft_actors.server.settings import HASH_POINT_INTERVAL, HASH_POINT_PERIOD_MS, HostLimits, SessionLimits, Ticket
 from raft_actors.server.slow_calls import SlowCalls
 from raft_actors.server.versions import VERSION_MAX, Versions
 

@@ -25,13 +25,7 @@ from raft_actors.storage.directory import open_data_directory
 from raft_actors.storage.files import Files
 from tests.integration.libraries.guests import running_store
 from tests.support import process_threads
-from tests.support.cluster.world import (
-    FOR_WORKERS,
-    FORKED_AGENTS,
-    REPOSITORY,
-    forkservers,
-    shutting_down,
-)
+from tests.support.cluster.world import FOR_WORKERS, FORKED_AGENTS, REPOSITORY, forkservers, shutting_down
 
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
 NO_MONITORS = {"no_monitor": True, "include_log_monitor": False}

@@ -12,13 +12,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import publish
-from tests.repository.documents import (
-    DOCUMENTS,
-    ROOT,
-    missing_commands,
-    missing_links,
-    missing_tests,
-)
+from tests.repository.documents import DOCUMENTS, ROOT, missing_commands, missing_links, missing_tests
 from tests.support.repository.blocks import (
     CHAT_MODULE,
     DOCS,

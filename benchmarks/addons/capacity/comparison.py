@@ -11,16 +11,7 @@ from typing import Final
 
 from benchmarks.addons.capacity.sessions import Conversation, describe, load_conversations
 from benchmarks.shapes.side import Turn
-from benchmarks.shapes.turns import (
-    Results,
-    Run,
-    SideProcess,
-    Size,
-    conditions,
-    in_turn,
-    running_side,
-    until_a_failure,
-)
+from benchmarks.shapes.turns import Results, Run, SideProcess, Size, conditions, in_turn, running_side, until_a_failure
 from tests.support.checkouts import BASE, commit_of, compared_trees
 
 SIDE: Final = (sys.executable, "-m", f"{__package__}.side")

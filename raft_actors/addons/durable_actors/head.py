@@ -18,10 +18,7 @@ import zlib
 from typing import Any, Final, NamedTuple
 
 from raft_actors._version import __version__
-from raft_actors.addons.durable_actors.layout import (
-    BLANK_ACTOR_ID,
-    damaged,
-)
+from raft_actors.addons.durable_actors.layout import BLANK_ACTOR_ID, damaged
 from raft_actors.addons.durable_actors.store import Versioned
 from raft_actors.kv.errors import ValueUnreadable
 

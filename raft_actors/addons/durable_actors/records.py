@@ -19,9 +19,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
-from raft_actors.addons.durable_actors.layout import (
-    damaged,
-)
+from raft_actors.addons.durable_actors.layout import damaged
 
 
 @dataclass(slots=True, eq=False)

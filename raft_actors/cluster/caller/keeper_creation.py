@@ -18,16 +18,9 @@ import ray
 
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.keeper.actor import Keeper, keeper_actor_options
-from raft_actors.cluster.members.actors import (
-    from_fragments,
-    launch,
-    packed,
-)
+from raft_actors.cluster.members.actors import from_fragments, launch, packed
 from raft_actors.cluster.nodes import preferably_on_the_head, prepare_probes, usable_node_ids
-from raft_actors.cluster.phases import (
-    STARTING_KEEPER,
-    PhaseReporter,
-)
+from raft_actors.cluster.phases import STARTING_KEEPER, PhaseReporter
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.cluster.shipping import release
 from raft_actors.cluster.shipping.job_environment import call_outside_job
@@ -35,12 +28,7 @@ from raft_actors.cluster.shipping.packages import Package, all_nodes_have, envir
 from raft_actors.common.clock import TimeLimit
 from raft_actors.common.failures import last_line
 from raft_actors.errors import StartFailed, StartTimeout
-from raft_actors.network.actors import (
-    create_or_find,
-    find_actor,
-    get,
-    inherited_environment,
-)
+from raft_actors.network.actors import create_or_find, find_actor, get, inherited_environment
 from raft_actors.network.names import keeper_name
 from raft_actors.network.priority import ask_nodes, with_priority_if_needed
 

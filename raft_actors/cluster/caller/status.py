@@ -42,12 +42,7 @@ from raft_actors.common.clock import TimeLimit
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import StartFailed
-from raft_actors.network.actors import (
-    answer_of,
-    begin_named,
-    head_timeout,
-    require_ray,
-)
+from raft_actors.network.actors import answer_of, begin_named, head_timeout, require_ray
 from raft_actors.network.names import check_group, keeper_name, peer_name, recorder_name, server_name
 from raft_actors.network.priority import NICENESS_VARIABLE
 

@@ -29,9 +29,7 @@ from raft_actors.cluster.keeper.metrics import MetricsExport, keeper_samples
 from raft_actors.cluster.keeper.ports import ray_ports
 from raft_actors.cluster.keeper.relays import Relays
 from raft_actors.cluster.keeper.supervisor import Supervisor
-from raft_actors.cluster.members.actors import (
-    kill_if_node_is_gone,
-)
+from raft_actors.cluster.members.actors import kill_if_node_is_gone
 from raft_actors.cluster.nodes import group_resource
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.cluster.settings.repetition import origin_in
@@ -39,10 +37,7 @@ from raft_actors.cluster.shipping import release
 from raft_actors.cluster.shipping.packages import OURS, supply_from
 from raft_actors.common.process import niceness
 from raft_actors.core.types import MemberId
-from raft_actors.network.actors import (
-    detached,
-    find_actor,
-)
+from raft_actors.network.actors import detached, find_actor
 from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.names import faults_name, keeper_name, recorder_name, server_name

@@ -41,12 +41,7 @@ from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.keeper.state import ReplacedMajority
 from raft_actors.cluster.members import placement
 from raft_actors.cluster.members.placement import Held
-from raft_actors.cluster.nodes import (
-    NOT_READ,
-    NodeReport,
-    RayNode,
-    pin_in_words,
-)
+from raft_actors.cluster.nodes import NOT_READ, NodeReport, RayNode, pin_in_words
 from raft_actors.cluster.restore import probing
 from raft_actors.cluster.restore.decision import Decision
 from raft_actors.cluster.settings import repetition

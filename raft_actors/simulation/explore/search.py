@@ -19,13 +19,7 @@ from raft_actors.kv.testing.determinism import reject_in_other_process
 from raft_actors.recording.schema import SKEW_CLOCK
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import Outline, first_run
-from raft_actors.simulation.explore.report import (
-    NO_STORY,
-    code_of,
-    code_of_search,
-    format_report,
-    message_of_flaw,
-)
+from raft_actors.simulation.explore.report import NO_STORY, code_of, code_of_search, format_report, message_of_flaw
 from raft_actors.simulation.explore.schedule import RUNS_MAX, crash_trials, trials
 from raft_actors.simulation.explore.shrinking import shorten, shrink
 from raft_actors.simulation.explore.story import frame_of, run_and_log_calls, text_of

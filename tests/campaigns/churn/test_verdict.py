@@ -14,15 +14,7 @@ from raft_actors.analysis.checker.history import Found, Written
 from raft_actors.cluster.caller.membership import MemberRow
 from raft_actors.cluster.caller.status import MemberStatus
 from tests.campaigns.churn.usage import GROWTH_MAX, SERIES, Sample, growth, trends
-from tests.campaigns.churn.verdict import (
-    Delivery,
-    FinalState,
-    Hold,
-    Record,
-    findings,
-    longest_pause_s,
-    why_not_whole,
-)
+from tests.campaigns.churn.verdict import Delivery, FinalState, Hold, Record, findings, longest_pause_s, why_not_whole
 
 SECOND = 10**9
 

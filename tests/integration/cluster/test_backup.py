@@ -17,14 +17,7 @@ from raft_actors.cluster.caller.disaster_recovery import plan_recovery
 from raft_actors.cluster.caller.restoring import restorer_of
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.types import MemberId
-from raft_actors.errors import (
-    AlreadyExists,
-    ConfigError,
-    RecoveryRejected,
-    StartFailed,
-    StartTimeout,
-    UnknownStore,
-)
+from raft_actors.errors import AlreadyExists, ConfigError, RecoveryRejected, StartFailed, StartTimeout, UnknownStore
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.server.actor import KVServer
 from raft_actors.kv.server.machine import KVMachine

@@ -20,15 +20,7 @@ import psutil
 import pytest
 import ray
 
-from raft_actors import (
-    FaultFailed,
-    OperationError,
-    RaftConfig,
-    UnknownStore,
-    connect,
-    faults,
-    kv,
-)
+from raft_actors import FaultFailed, OperationError, RaftConfig, UnknownStore, connect, faults, kv
 from raft_actors.analysis import Judgement, Run, check_run, detail, load_run
 from raft_actors.analysis.plots.figures import NOT_SIMULATED
 from raft_actors.faults import Faults

@@ -21,15 +21,7 @@ from raft_actors.kv.protocol.results import decode_version
 from raft_actors.network.names import NAMESPACE, peer_name, server_name
 from raft_actors.protocol.application_messages import ATTACH, READ, Read, listener_address
 from raft_actors.protocol.batches import Unreadable, raw_batch
-from raft_actors.protocol.client_messages import (
-    ANSWER,
-    QUERY_ANSWER,
-    Done,
-    Query,
-    Unknown,
-    encode_query,
-    encode_submit,
-)
+from raft_actors.protocol.client_messages import ANSWER, QUERY_ANSWER, Done, Query, Unknown, encode_query, encode_submit
 from raft_actors.protocol.codec import Malformed, split_fragments
 from raft_actors.protocol.entries import decode_genesis, encode_genesis
 from raft_actors.protocol.frames import IpcKind, encode_frame

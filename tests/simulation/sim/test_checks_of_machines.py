@@ -21,14 +21,7 @@ from raft_actors.server.settings import HostLimits, SessionLimits, Ticket
 from tests.simulation.group.checks import Checks, bounds, clients, machines
 from tests.simulation.group.checks.clients import NOTHING
 from tests.simulation.rig.rig import Group
-from tests.simulation.sim.broken_worlds import (
-    breaks,
-    group_at_rest,
-    member,
-    run_checks,
-    run_final_checks,
-    second_entry,
-)
+from tests.simulation.sim.broken_worlds import breaks, group_at_rest, member, run_checks, run_final_checks, second_entry
 from tests.simulation.sim.world import Simulation, WorldFailed
 from tests.support.server.builders import apply, attached_applier, attempt, batch, entry, submit
 

@@ -13,14 +13,7 @@ from raft_actors.client.operation import PendingBatch
 from raft_actors.core.effects import ChangeRejection, Record, Reset, TransferEnd, Truncate
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.events import ReplyReceived
-from raft_actors.core.messages import (
-    AppendEntriesReply,
-    Envelope,
-    PreVote,
-    PreVoteReply,
-    RequestVote,
-    RequestVoteReply,
-)
+from raft_actors.core.messages import AppendEntriesReply, Envelope, PreVote, PreVoteReply, RequestVote, RequestVoteReply
 from raft_actors.core.state import State
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, Role, Term
 from raft_actors.peer.disk.capacity import Pressure

@@ -10,15 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from raft_actors.analysis.checker.history import UNSEEN, Call, Deleted, Mismatch, WrongType
-from tests.support.analysis.calls import (
-    NOT_DONE,
-    History,
-    append,
-    delete,
-    get,
-    history,
-    put,
-)
+from tests.support.analysis.calls import NOT_DONE, History, append, delete, get, history, put
 
 A1: Final = put(0, 1, "a", 1)
 """The first call of most histories."""

@@ -22,20 +22,9 @@ from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind, OperationReport, Result, ServerCall
 from raft_actors.core.types import DirectoryId, MemberId, Term, WriteClass
 from raft_actors.kv.testing.group import EPOCH, MemoryGroup, MemoryServers
-from raft_actors.protocol.application_messages import (
-    LogFull,
-    NotLeader,
-    Overloaded,
-    Provenance,
-)
+from raft_actors.protocol.application_messages import LogFull, NotLeader, Overloaded, Provenance
 from raft_actors.protocol.batches import Batch, ClientId, decode_batch
-from raft_actors.protocol.client_messages import (
-    ANSWER,
-    QUERY_ANSWER,
-    decode_query,
-    decode_submit,
-    from_cluster,
-)
+from raft_actors.protocol.client_messages import ANSWER, QUERY_ANSWER, decode_query, decode_submit, from_cluster
 from raft_actors.protocol.codec import Codec
 from raft_actors.server.applier import Applier
 from raft_actors.server.machine import StateMachine

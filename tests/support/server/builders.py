@@ -7,21 +7,8 @@ from dataclasses import dataclass, replace
 
 from raft_actors.core.entries import Command, Entry, Noop, Payload
 from raft_actors.core.types import EntryId, LogIndex, Term
-from raft_actors.protocol.application_messages import (
-    Applied,
-    Apply,
-    Epoch,
-    encode_apply,
-)
-from raft_actors.protocol.batches import (
-    Batch,
-    ClientId,
-    Computed,
-    encode_batch,
-    join_batches,
-    raw_batch,
-    split_batches,
-)
+from raft_actors.protocol.application_messages import Applied, Apply, Epoch, encode_apply
+from raft_actors.protocol.batches import Batch, ClientId, Computed, encode_batch, join_batches, raw_batch, split_batches
 from raft_actors.protocol.client_messages import Answer, Attempt, Done, QueryAnswer, QueryDone
 from raft_actors.protocol.codec import join_fragments
 from raft_actors.server.applier import Applier

@@ -18,12 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raft_actors.analysis.checker import search
-from raft_actors.analysis.checker.history import (
-    Found,
-    Op,
-    Written,
-    WrongType,
-)
+from raft_actors.analysis.checker.history import Found, Op, Written, WrongType
 from raft_actors.analysis.checker.model import BEGINNING, UNHEARD, KeyModel
 from raft_actors.analysis.checker.search import Judgement
 from tests.support.analysis.calls import (

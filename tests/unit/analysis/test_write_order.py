@@ -19,16 +19,7 @@ from raft_actors.analysis.checker.history import UNSEEN, Call, Deleted, Found, M
 from raft_actors.analysis.checker.search import Judgement
 from tests.support.analysis.calls import UNKNOWN, History, append, delete, get, put
 from tests.support.analysis.twins import TWINS as SEARCHED_TWINS
-from tests.support.analysis.versions import (
-    A1,
-    ABSENCES,
-    BEFORE,
-    TWINS,
-    by_version,
-    numbered,
-    on,
-    together,
-)
+from tests.support.analysis.versions import A1, ABSENCES, BEFORE, TWINS, by_version, numbered, on, together
 
 # -- twins -------------------------------------------------------------------------------------------------------------
 

@@ -11,14 +11,7 @@ import pytest
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind
 from raft_actors.core.types import LogIndex
-from raft_actors.errors import (
-    ClientClosed,
-    FlushFailed,
-    GenerationChanged,
-    NoQuorum,
-    Superseded,
-    Timeout,
-)
+from raft_actors.errors import ClientClosed, FlushFailed, GenerationChanged, NoQuorum, Superseded, Timeout
 from raft_actors.protocol import rejections
 from raft_actors.protocol.client_messages import ANSWER, QUERY_ANSWER, NoArchive, Uploading, decode_query
 from raft_actors.server.flushes import HOLD_MS

@@ -23,9 +23,7 @@ from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import MemberId
-from raft_actors.errors import (
-    BucketError,
-)
+from raft_actors.errors import BucketError
 from raft_actors.server.actor import ApplicationActor
 from raft_actors.server.machine import Succession
 from raft_actors.storage.inspection import DirectoryContent, inspect_directory, quarantine

@@ -14,15 +14,7 @@ import pytest
 
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.cluster import deadline, nodes
-from raft_actors.cluster.caller import (
-    backup,
-    first_write,
-    leader,
-    member_work,
-    membership,
-    readiness,
-    shutdown,
-)
+from raft_actors.cluster.caller import backup, first_write, leader, member_work, membership, readiness, shutdown
 from raft_actors.cluster.caller.member_work import BYTE_COUNTERS, MemberWork
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.phases import CHECKING_ARCHIVE, STARTING_MEMBERS, PhaseReporter

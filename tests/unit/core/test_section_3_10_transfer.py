@@ -23,14 +23,7 @@ from raft_actors.core.effects import (
     TransferEnd,
 )
 from raft_actors.core.events import StepDownRequested
-from raft_actors.core.messages import (
-    AppendEntries,
-    PreVote,
-    RequestVote,
-    RequestVoteReply,
-    TimeoutNow,
-    TimeoutNowReply,
-)
+from raft_actors.core.messages import AppendEntries, PreVote, RequestVote, RequestVoteReply, TimeoutNow, TimeoutNowReply
 from raft_actors.core.types import EntryId, Role
 from tests.support.core.builders import (
     SETTINGS,

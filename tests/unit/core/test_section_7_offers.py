@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from raft_actors.core.effects import (
-    Effect,
-)
+from raft_actors.core.effects import Effect
 from raft_actors.core.messages import AppendEntries, AppendEntriesReply, InstallSnapshot, InstallSnapshotReply
 from raft_actors.core.types import GENESIS_ID, EntryId
 from tests.support.core.builders import (

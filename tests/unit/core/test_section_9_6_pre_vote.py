@@ -26,13 +26,7 @@ from raft_actors.core.effects import (
     SendRequest,
 )
 from raft_actors.core.events import StepDownRequested
-from raft_actors.core.messages import (
-    Message,
-    PreVote,
-    PreVoteReply,
-    RequestVote,
-    RequestVoteReply,
-)
+from raft_actors.core.messages import Message, PreVote, PreVoteReply, RequestVote, RequestVoteReply
 from raft_actors.core.types import EntryId, Role
 from tests.support.core.builders import (
     SETTINGS,

@@ -11,15 +11,7 @@ import pytest
 from raft_actors.core.effects import Effect
 from raft_actors.core.events import ChangeRequested, LeaderTimerFired, RemoveMember, TransferRequested
 from raft_actors.core.types import FreeSpace
-from tests.support.core.builders import (
-    Peer,
-    configuration,
-    directory,
-    elected,
-    leader,
-    log_of,
-    restored,
-)
+from tests.support.core.builders import Peer, configuration, directory, elected, leader, log_of, restored
 from tests.support.core.standbys import DELAY_MS, THRIFTY, entries_sent, steady
 
 pytestmark = pytest.mark.quick

@@ -10,13 +10,7 @@ import pytest
 import raft_actors
 from raft_actors import kv
 from raft_actors.kv import errors
-from raft_actors.kv.errors import (
-    LEASE_TTL_INVALID,
-    RATE_EXCEEDED,
-    TYPE_MISMATCH,
-    VERSION_MISMATCH,
-    AnswerMalformed,
-)
+from raft_actors.kv.errors import LEASE_TTL_INVALID, RATE_EXCEEDED, TYPE_MISMATCH, VERSION_MISMATCH, AnswerMalformed
 from raft_actors.kv.protocol.encoded import pack
 from raft_actors.kv.protocol.results import REJECTION_CODES, decode_version, encode_number, encode_rejection
 from tests.support.kv.error_contract import ErrorContract, attributes

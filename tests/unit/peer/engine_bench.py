@@ -30,16 +30,7 @@ from raft_actors.protocol.application_messages import (
     Restore,
 )
 from raft_actors.protocol.slices import SLICE, describe
-from tests.support.core.builders import (
-    CLUSTER_ID,
-    Peer,
-    append,
-    configuration,
-    incarnation,
-    offer,
-    restored,
-    snapshot,
-)
+from tests.support.core.builders import CLUSTER_ID, Peer, append, configuration, incarnation, offer, restored, snapshot
 from tests.unit.peer import snapshot_bench
 from tests.unit.peer.snapshot_bench import CONFIG, TEN
 

@@ -28,16 +28,7 @@ from raft_actors.storage.interface import Reading, Storage
 from raft_actors.storage.wal import FileStorage
 from tests.support.peer.running import LONG_S, wait_for
 from tests.support.storage.disks import GROUP
-from tests.unit.peer.node import (
-    ONE,
-    Begin,
-    Node,
-    can_send_snapshot,
-    error_of,
-    leading,
-    runtime_of,
-    wait_for_state,
-)
+from tests.unit.peer.node import ONE, Begin, Node, can_send_snapshot, error_of, leading, runtime_of, wait_for_state
 
 
 @pytest.fixture(autouse=True)

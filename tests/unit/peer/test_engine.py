@@ -25,15 +25,7 @@ from raft_actors.protocol.application_messages import (
     Started,
 )
 from raft_actors.protocol.slices import describe
-from tests.support.core.builders import (
-    append,
-    directory,
-    entry,
-    offer,
-    restored,
-    snapshot,
-    steady_state_leader,
-)
+from tests.support.core.builders import append, directory, entry, offer, restored, snapshot, steady_state_leader
 from tests.unit.peer.engine_bench import OURS, Bench
 from tests.unit.peer.snapshot_bench import CONFIG, DUE, TEN
 

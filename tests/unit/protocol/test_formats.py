@@ -18,14 +18,8 @@ from raft_actors.core.entries import Command, Configuration, Entry, Noop
 from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.errors import ConfigError
 from raft_actors.protocol import application_messages
-from raft_actors.protocol.application_messages import (
-    Apply,
-    Read,
-    Started,
-)
-from raft_actors.protocol.client_messages import (
-    ANSWER,
-)
+from raft_actors.protocol.application_messages import Apply, Read, Started
+from raft_actors.protocol.client_messages import ANSWER
 from raft_actors.protocol.codec import ITEMS_MAX, Codec, Malformed
 from raft_actors.server.machine import create_machine
 from raft_actors.server.settings import ApplicationSettings, SessionLimits, decode_settings, encode_settings

@@ -17,14 +17,7 @@ import pytest
 from raft_actors.client.limits import ClientLimits
 from raft_actors.protocol.frames import IpcKind
 from raft_actors.relay.bundles import CALL_BYTES_MAX
-from raft_actors.relay.route import (
-    BUSY_PROCESSES_MIN,
-    BUSY_S_MAX,
-    PING_S_MAX,
-    POLL_S,
-    RELAY_VARIABLE,
-    RelayRoute,
-)
+from raft_actors.relay.route import BUSY_PROCESSES_MIN, BUSY_S_MAX, PING_S_MAX, POLL_S, RELAY_VARIABLE, RelayRoute
 from raft_actors.sockets.server_link import NoAnswer, NotSent
 from tests.support.client.links import Link
 from tests.support.server.fake_peer import fresh_address

@@ -14,14 +14,7 @@ import pytest
 
 from raft_actors.core.entries import Command, Configuration
 from raft_actors.core.types import LogIndex
-from raft_actors.protocol.application_messages import (
-    Applied,
-    Gap,
-    NotLeader,
-    Overloaded,
-    Stopped,
-    WrongEpoch,
-)
+from raft_actors.protocol.application_messages import Applied, Gap, NotLeader, Overloaded, Stopped, WrongEpoch
 from raft_actors.protocol.batches import Unreadable, encode_batch
 from raft_actors.protocol.client_messages import Attempt, QueryDone
 from raft_actors.protocol.codec import split_fragments

@@ -13,15 +13,7 @@ from raft_actors.protocol.client_messages import QueryDone
 from raft_actors.server.applier import ApplicationStopped, Applier
 from raft_actors.server.machine import create_machine
 from raft_actors.server.settings import SessionLimits, Ticket
-from tests.support.server.builders import (
-    LATE_MS,
-    Journal,
-    apply,
-    apply_request,
-    attached_applier,
-    entry,
-    query_answers,
-)
+from tests.support.server.builders import LATE_MS, Journal, apply, apply_request, attached_applier, entry, query_answers
 
 OWN = Provenance(computed_by=DirectoryId(b"directory-123456"), agreed=None)
 

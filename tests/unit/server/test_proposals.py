@@ -14,25 +14,12 @@ import pytest
 
 from raft_actors.core.types import MemberId, WriteClass
 from raft_actors.errors import ConfigError
-from raft_actors.protocol.application_messages import (
-    LeadershipLost,
-    LogFull,
-    NotLeader,
-    Overloaded,
-    ProposeRejection,
-)
+from raft_actors.protocol.application_messages import LeadershipLost, LogFull, NotLeader, Overloaded, ProposeRejection
 from raft_actors.protocol.batches import Retired, SequenceTaken, WindowExceeded, join_batches
 from raft_actors.protocol.client_messages import TooLarge, Unknown
 from raft_actors.server.applier import PEER_GONE, Applier
 from raft_actors.server.pipeline import LARGE_BYTES
-from raft_actors.server.proposals import (
-    DEADLINE,
-    DUPLICATE,
-    JOINED_TOO_MANY,
-    LEADERSHIP_LOST,
-    PEER_CHANGED,
-    Proposal,
-)
+from raft_actors.server.proposals import DEADLINE, DUPLICATE, JOINED_TOO_MANY, LEADERSHIP_LOST, PEER_CHANGED, Proposal
 from raft_actors.server.settings import HostLimits, SessionLimits
 from tests.support.server.builders import (
     EPOCH,

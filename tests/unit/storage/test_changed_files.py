@@ -20,11 +20,7 @@ from raft_actors.core.effects import Truncate
 from raft_actors.core.types import LogIndex
 from raft_actors.errors import DirectoryLocked, LogDamaged, SnapshotDamaged, SnapshotFailed, StorageFailed
 from raft_actors.storage import lost_files
-from raft_actors.storage.directory import (
-    COUNTS,
-    read_restorable_mark,
-    write_restorable_mark,
-)
+from raft_actors.storage.directory import COUNTS, read_restorable_mark, write_restorable_mark
 from raft_actors.storage.files import Files, FileStatus
 from raft_actors.storage.inspection import delete_beside, quarantine
 from raft_actors.storage.wal import FileStorage

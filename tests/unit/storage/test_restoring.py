@@ -33,12 +33,7 @@ from raft_actors.storage.inspection import (
     peek_identity,
 )
 from raft_actors.storage.interface import Recovered
-from raft_actors.storage.restoring import (
-    RestoreTarget,
-    RestoreWriter,
-    is_restored,
-    rename_into_place,
-)
+from raft_actors.storage.restoring import RestoreTarget, RestoreWriter, is_restored, rename_into_place
 from raft_actors.storage.wal import FileStorage
 from tests.support.cluster.options import options_of
 from tests.support.storage.faulty_files import (

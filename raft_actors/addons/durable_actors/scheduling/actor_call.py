@@ -31,12 +31,7 @@ from raft_actors.addons.durable_actors.monitoring.measuring import RUN, UNMEASUR
 from raft_actors.addons.durable_actors.process.advice import RESUME, log_error, warn_once
 from raft_actors.addons.durable_actors.records import RecordedEnding
 from raft_actors.addons.durable_actors.scheduling.call_errors import interrupted, interrupted_stream, own_copy, undone
-from raft_actors.addons.durable_actors.scheduling.call_states import (
-    CallStage,
-    CommitState,
-    EarlierRuns,
-    Sharing,
-)
+from raft_actors.addons.durable_actors.scheduling.call_states import CallStage, CommitState, EarlierRuns, Sharing
 from raft_actors.addons.durable_actors.scheduling.endings import BodyEnding
 from raft_actors.addons.durable_actors.settings import Method
 from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec

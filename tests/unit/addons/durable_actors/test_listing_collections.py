@@ -12,13 +12,7 @@ import pytest
 from raft_actors import analysis, kv
 from raft_actors.addons.durable_actors.admin import listing
 from raft_actors.addons.durable_actors.cli.findings import stored_findings
-from raft_actors.addons.durable_actors.collection_keys import (
-    PLANS,
-    PROTOCOL,
-    CollectionPlan,
-    HostStatus,
-    status_prefix,
-)
+from raft_actors.addons.durable_actors.collection_keys import PLANS, PROTOCOL, CollectionPlan, HostStatus, status_prefix
 from raft_actors.addons.durable_actors.layout import ActorKeys, ActorManifest, ActorNotes, LoggedWarning
 from raft_actors.addons.durable_actors.messages.stored import (
     StoredMessage,

@@ -15,14 +15,7 @@ from hypothesis import strategies as st
 from raft_actors.faults.model.rules import Cut, Delay, Drop, Duplicate, Isolate, Part, Reorder, Rule, Unavailable
 from raft_actors.faults.model.wire import FaultyWire
 from raft_actors.network.pending import CallLost
-from tests.unit.faults.model.calls import (
-    DEADLINE_S,
-    HERE,
-    HOLD_REPLIES,
-    LATE_REPLIES,
-    THERE,
-    settle,
-)
+from tests.unit.faults.model.calls import DEADLINE_S, HERE, HOLD_REPLIES, LATE_REPLIES, THERE, settle
 
 MS = st.tuples(st.integers(0, 3), st.integers(0, 3)).map(lambda ms: (min(ms), max(ms)))
 SHARE = st.sampled_from([0.0, 0.3, 0.7, 1.0])

@@ -12,12 +12,7 @@ from typing import Any
 import pytest
 
 from raft_actors.kv.config import Limits
-from raft_actors.kv.errors import (
-    COMMAND_MALFORMED,
-    KEY_INVALID,
-    TypeMismatch,
-    VersionMismatch,
-)
+from raft_actors.kv.errors import COMMAND_MALFORMED, KEY_INVALID, TypeMismatch, VersionMismatch
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_MAX, encode_delete, encode_get
 from raft_actors.kv.protocol.encoded import Encoded, Versioned, pack, pack_many
 from raft_actors.kv.protocol.results import encode_rejection

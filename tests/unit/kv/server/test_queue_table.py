@@ -11,11 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.kv.errors import (
-    ClaimLost,
-    Full,
-    LeaseEnded,
-)
+from raft_actors.kv.errors import ClaimLost, Full, LeaseEnded
 from raft_actors.kv.protocol.commands import encode_add, encode_get, encode_put
 from raft_actors.kv.protocol.encoded import ITEM, Encoded
 from raft_actors.kv.protocol.queues import (

@@ -29,11 +29,7 @@ from raft_actors.addons.durable_actors.collection_keys import (
     state_prefix,
 )
 from raft_actors.addons.durable_actors.entities.caller.entity_ids import ID_BYTES_MAX, is_valid_id
-from raft_actors.addons.durable_actors.entities.caller.handles import (
-    Entities,
-    blocking,
-    route_to,
-)
+from raft_actors.addons.durable_actors.entities.caller.handles import Entities, blocking, route_to
 from raft_actors.addons.durable_actors.entities.placement import checked_options
 from raft_actors.addons.durable_actors.entities.present_call import is_in_a_host
 from raft_actors.addons.durable_actors.entities.routes import CollectionRoute, HostSpec

@@ -19,10 +19,7 @@ from functools import partial
 from typing import Any, Final
 
 from raft_actors.addons.durable_actors.calls.generators import AsyncItems, SyncItems
-from raft_actors.addons.durable_actors.entities.host.activation import (
-    Activation,
-    Deactivated,
-)
+from raft_actors.addons.durable_actors.entities.host.activation import Activation, Deactivated
 from raft_actors.addons.durable_actors.entities.present_call import EntityCall
 from raft_actors.addons.durable_actors.scheduling.arguments import Arguments
 from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, Suspending

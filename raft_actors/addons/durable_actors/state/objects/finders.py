@@ -12,15 +12,9 @@ from typing import Any
 
 from raft_actors.addons.durable_actors.state.objects import pandas_blocks
 from raft_actors.addons.durable_actors.state.objects.overlaps import owner_of
-from raft_actors.addons.durable_actors.state.objects.views import (
-    load_as_owner,
-)
+from raft_actors.addons.durable_actors.state.objects.views import load_as_owner
 from raft_actors.addons.durable_actors.store import Client, Finder, PickleForbidden, unpickle_client
-from raft_actors.addons.durable_actors.stored_names import (
-    load_list,
-    load_table,
-    note_old_handle,
-)
+from raft_actors.addons.durable_actors.stored_names import load_list, load_table, note_old_handle
 
 
 def find_adapted(

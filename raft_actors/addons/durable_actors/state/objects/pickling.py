@@ -49,10 +49,7 @@ from raft_actors.addons.durable_actors.state.objects.trials import (
     substitute_for,
 )
 from raft_actors.addons.durable_actors.state.objects.unsaveable import Unsaveable
-from raft_actors.addons.durable_actors.state.objects.views import (
-    Covers,
-    ViewReducer,
-)
+from raft_actors.addons.durable_actors.state.objects.views import Covers, ViewReducer
 from raft_actors.addons.durable_actors.state.warnings.losses import CLASSES_MAX
 from raft_actors.addons.durable_actors.state.warnings.removed_attributes import warn_of_removed
 from raft_actors.addons.durable_actors.store import (
@@ -68,10 +65,7 @@ from raft_actors.addons.durable_actors.store import (
     new_pickler,
 )
 from raft_actors.addons.durable_actors.store_handles import OwnStore
-from raft_actors.addons.durable_actors.stored_names import (
-    LOAD_CONTEXT,
-    LoadContext,
-)
+from raft_actors.addons.durable_actors.stored_names import LOAD_CONTEXT, LoadContext
 from raft_actors.addons.durable_actors.table import Table
 
 OPAQUE: Final = bytes([ValueKind.OPAQUE])

@@ -45,11 +45,7 @@ from raft_actors.addons.durable_actors.state.objects.trials import (
     has_finalizer,
     reduce_to_placeholder,
 )
-from raft_actors.addons.durable_actors.state.objects.views import (
-    ViewReducer,
-    reduce_dict_view,
-    reduce_wrapper,
-)
+from raft_actors.addons.durable_actors.state.objects.views import ViewReducer, reduce_dict_view, reduce_wrapper
 from raft_actors.addons.durable_actors.state.warnings.losses import CLASSES_MAX
 from raft_actors.addons.durable_actors.state.warnings.removed_attributes import Watched, is_watched, watch
 from raft_actors.addons.durable_actors.store import (
