@@ -19,7 +19,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raft_actors._exports import lazy_exports
-from raft_actors.addons.serve.autoscaling import QueueLengthPolicy as QueueLengthPolicy
 from raft_actors.addons.serve.config import AdapterConfig as AdapterConfig
 from raft_actors.addons.serve.errors import ResultDropped as ResultDropped
 from raft_actors.addons.serve.errors import TaskFailed as TaskFailed
@@ -37,5 +36,6 @@ from raft_actors.kv.errors import ValueUnreadable as ValueUnreadable
 
 if TYPE_CHECKING:
     from raft_actors.addons.serve.adapter import Adapter as Adapter
+    from raft_actors.addons.serve.autoscaling import QueueLengthPolicy as QueueLengthPolicy
 else:
     __getattr__, __dir__, __all__ = lazy_exports(globals())
