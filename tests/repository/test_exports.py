@@ -149,7 +149,7 @@ def test_durable_actors_need_only_these_names_of_the_store_and_each_has_a_reason
     private = [name for name in store.__all__ if name not in (*kv.__all__, *kv.types.__all__)]
     assert re.findall(r'^    "(\w+)",  # \S', door.read_text(), re.MULTILINE) == private
     assert not [name for name in imported if inspect.ismodule(getattr(store, name))]
-    assert len(private) <= 90
+    assert len(private) <= 81
 
 
 def test_the_classes_of_aio_are_exported() -> None:

@@ -1,6 +1,6 @@
 """The one module through which durable actors reach the store's inner modules.
 
-All other files of this package use the store's public names, and those in `__all__` below. For example, a commit in a
+All other files of this package use the store's errors, and the names in `__all__` below. For example, a commit in a
 full store may have to exceed the store's quota (use the *overdraft*), and `Client.commit` has no argument for that. So
 a change of the store's logic concerns durable actors only if it concerns this file.
 
