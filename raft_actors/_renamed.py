@@ -11,7 +11,6 @@ from types import ModuleType
 from typing import Final
 
 _KV: Final = "raft_actors.kv."
-_ADDONS: Final = "raft_actors.addons."
 _DURABLE: Final = "raft_actors.kv.durable_actors."
 _STORED_NAMES: Final = {
     (_DURABLE + "pickling", "_the_actor"): "load_actor",
@@ -53,20 +52,19 @@ _MODULES: Final = {
     "raft_actors.network.fault_plan": "raft_actors.faults.model.plan",
     "raft_actors.network.fault_rules": "raft_actors.faults.model.rules",
     "raft_actors.network.transit": "raft_actors.faults.model.transit",
-    **{f"raft_actors.serve.{x}": f"{_ADDONS}serve.{x}" for x in ("adapter", "autoscaling", "config", "errors")},
-    "raft_actors.optuna.journal": _ADDONS + "optuna.journal",
 }
 """The modules that have moved as a whole."""
-_PACKAGES: Final = {_DURABLE: _ADDONS + "durable_actors.", "raft_actors.application.": "raft_actors.server."}
-"""The packages that have moved as a whole, after the moves above."""
+_PREFIXES: Final = {
+    _KV + "durable_actors": "raft_actors.addons.durable_actors",
+    "raft_actors.application": "raft_actors.server",
+    **{f"raft_actors.{name}.": f"raft_actors.addons.{name}." for name in ("optuna", "serve")},
+}
+"""The folders that have moved as a whole, after the moves above."""
 
 
 def current_module(module: str) -> str:
-    path = _MODULES.get(module, module) + "."
-    for old, new in _PACKAGES.items():
-        if path.startswith(old):
-            path = new + path.removeprefix(old)
-    return path[:-1]
+    module = _MODULES.get(module, module)
+    return next((module.replace(old, new, 1) for old, new in _PREFIXES.items() if module.startswith(old)), module)
 
 
 def current_name(module: str, name: str) -> tuple[str, str]:

@@ -2,11 +2,12 @@
 
 A pickle normally names the module that defines a class, so moving the class would break the pickle. The store writes
 the call `find("kv.types:Lock")` instead, with the public package that exports the class. _stored_names.py lists the
-private functions and classes that pickles need. Stored pickles name `find` itself: never rename or move it.
+private functions and classes that pickles need.
 """
 
-import pkgutil
 from functools import cache
+from importlib import import_module
+from operator import attrgetter
 from typing import Any, Final
 
 from raft_actors._exports import exports_of
@@ -14,11 +15,13 @@ from raft_actors._exports import exports_of
 _PACKAGES: Final = ("kv", "kv.types", "kv.admin", "kv.testing", "faults", "analysis", "serve", "optuna")
 _LISTS: Final = {"_": "raft_actors._stored_names", "": "raft_actors"} | {x: f"raft_actors.{x}" for x in _PACKAGES}
 """The module that lists the names, by their prefix."""
+_FIXED: Final = (__name__, "raft_actors.errors", "raft_actors.kv.errors")  # public, so pickles name them as usual
 
 
 def find(name: str) -> Any:
-    """Returns the class or function that has this stored name."""
-    return pkgutil.resolve_name(":".join(definition_of(name)))
+    """Returns the class or function that has this stored name. Raises `AttributeError` if there is none."""
+    module, qualname = definition_of(name)
+    return attrgetter(qualname)(import_module(module))
 
 
 def definition_of(name: str) -> tuple[str, str]:
@@ -32,12 +35,12 @@ def definition_of(name: str) -> tuple[str, str]:
 
 def reduce_by_name(obj: Any) -> Any:
     """Returns the reduction of a class or function that has a stored name, or else `NotImplemented`."""
-    is_ours = str(obj.__module__).startswith("raft_actors.") and "<" not in obj.__qualname__
-    name, found = _look_up(obj.__module__, obj.__qualname__) if is_ours else (None, None)
+    may_move = str(obj.__module__).startswith("raft_actors.") and obj.__module__ not in _FIXED
+    name, found = _look_up(obj.__module__, obj.__qualname__) if may_move and "<" not in obj.__qualname__ else ("", None)
     return (find, (name,)) if found is obj else NotImplemented  # a wrapper may have the name of what it wraps
 
 
 @cache
-def _look_up(module: str, qualname: str) -> tuple[str | None, Any]:
+def _look_up(module: str, qualname: str) -> tuple[str, Any]:
     names = (f"{prefix}:{qualname}" for prefix in _LISTS)
-    return next(((name, find(name)) for name in names if definition_of(name) == (module, qualname)), (None, None))
+    return next(((name, find(name)) for name in names if definition_of(name) == (module, qualname)), ("", None))

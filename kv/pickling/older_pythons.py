@@ -15,6 +15,7 @@ from functools import partial
 from operator import length_hint
 from typing import Any, Final, NoReturn
 
+from raft_actors._renamed import current_module
 from raft_actors.kv import cpython
 from raft_actors.kv.errors import PythonMismatch
 
@@ -46,15 +47,30 @@ def find(module: str, name: str, import_: Callable[[str, str], Any]) -> Any:
     """Returns what a name in a pickle means on this Python."""
     try:
         return _REPLACED.get((module, name)) or import_(module, name)
-    except AttributeError:
+    except (AttributeError, ModuleNotFoundError) as error:
         # A stored class may hold a private helper of its Python, as a `Protocol` does, that only foreign code calls.
-        if module in sys.stdlib_module_names and name.startswith("_"):
+        # Stored code of ours may likewise hold a helper from a module that is gone.
+        if (module in sys.stdlib_module_names and name.startswith("_")) or _lacks_our_module(error):
             return partial(reject_removed, f"{module}.{name}")
         raise
 
 
+def import_if_present(subimport: Callable[[str], Any], module: str) -> Any:
+    """Imports a stored module, or returns None if it is one of ours that is gone. With a function that uses a package,
+    cloudpickle stores each submodule that has the name of any attribute in the function, as in `self.config`."""
+    try:
+        return subimport(current_module(module))
+    except ModuleNotFoundError as error:
+        if not _lacks_our_module(error):
+            raise
+
+
+def _lacks_our_module(error: Exception) -> bool:
+    return isinstance(error, ModuleNotFoundError) and str(error.name).startswith("raft_actors.")
+
+
 def reject_removed(name: str, *_: Any, **__: Any) -> NoReturn:
-    raise PythonMismatch(f"the value needs {name}, which only another version of Python has: write a new value")
+    raise PythonMismatch(f"the value needs {name}, which this version of Python or raft-actors lacks: write a new one")
 
 
 def explain(failure: Exception, classes: Iterable[type]) -> None:

@@ -10,11 +10,12 @@ Example:
 from typing import TYPE_CHECKING
 
 from raft_actors._exports import lazy_exports
-from raft_actors.addons.optuna.journal import JournalBackend as JournalBackend
 from raft_actors.errors import ConfigError as ConfigError
 from raft_actors.errors import IncompatibleVersion as IncompatibleVersion
 from raft_actors.errors import OperationError as OperationError
 from raft_actors.kv.errors import HistoryGone as HistoryGone
 
-if not TYPE_CHECKING:
+if TYPE_CHECKING:
+    from raft_actors.addons.optuna.journal import JournalBackend as JournalBackend
+else:
     __getattr__, __dir__, __all__ = lazy_exports(globals())

@@ -182,6 +182,7 @@ BANS = (
         allowed_in=(
             "raft_actors/_exports.py",
             "raft_actors/_renamed.py",  # the module that has replaced a stored name
+            "raft_actors/stored.py",  # the module that defines a stored name
             "raft_actors/archive/real_bucket.py",  # obstore is an extra
             "raft_actors/network/ray_internals.py",  # a release of Ray may lack a private module
             "raft_actors/simulation/tasks/variables.py",  # the module that a task of the user imports

@@ -28,6 +28,8 @@ WITHOUT_RAY = (
     "raft_actors.storage.*",
     "raft_actors.server.*",
     "raft_actors.recording.*",
+    "raft_actors.optuna",
+    "raft_actors.serve",
     "raft_actors.kv",
     "raft_actors.kv.protocol.commands",
     "raft_actors.kv.admin",

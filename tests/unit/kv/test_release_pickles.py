@@ -12,15 +12,16 @@ import sys
 import threading
 from collections.abc import Iterator
 from importlib import import_module
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
 from packaging.version import Version
 
-from raft_actors import _exports, _renamed, kv, stored
+from raft_actors import _exports, faults, kv, stored
 from raft_actors.addons.durable_actors.state.objects.finders import find_only_tables
 from raft_actors.errors import RaftActorsError
+from raft_actors.kv.pickling import older_pythons
 from raft_actors.kv.pickling import pickles as store_pickles
 from raft_actors.kv.protocol.encoded import Encoded
 from tests.support.releases import RELEASES, pickles, with_code
@@ -126,7 +127,7 @@ def modules_named(monkeypatch: pytest.MonkeyPatch) -> set[str]:
         return module
 
     monkeypatch.setattr(store_pickles._Load, "find_class", note)
-    monkeypatch.setattr(store_pickles, "_renamed", SimpleNamespace(**vars(_renamed) | {"current_module": note_module}))
+    monkeypatch.setattr(older_pythons, "current_module", note_module)
     return named
 
 
@@ -171,8 +172,11 @@ def test_a_stored_value_names_only_stable_modules(modules_named: set[str]) -> No
     functions = [each for each in exported if inspect.isfunction(each)]
     classes = [*pickles.public_classes().values(), *pickles.private_names().values()]
     errors = [each for each in subclasses(RaftActorsError) if each.__module__.startswith("raft_actors.addons")]
+    plan = faults.Plan()
+    others = [[kv.MISSING], kv.Client("jobs").submit_put, *subclasses(faults.Rule), plan, plan.drop(request=0.5)]
     with pickles.instances() as instances:
         for value in (
+            *others,
             *instances.values(),
             *classes,
             *functions,
@@ -212,6 +216,23 @@ def test_a_name_of_a_later_release_is_reported_as_missing() -> None:
     data = base64.b64decode(pickles.stored(kv.Table)).replace(b"kv:Table", b"kv:Chair")
     with pytest.raises(kv.errors.ValueUnreadable, match="kv:Chair"):
         kv.decode(Encoded(data))
+    with pytest.raises(AttributeError, match="kv:Chair"):
+        pickle.loads(data[1:])
+
+
+def test_stored_code_opens_after_a_private_module_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    gone = ModuleType("raft_actors.kv.gone")
+    exec("def helper(): ...", vars(gone))
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, gone.__name__, gone)
+        script = {"__name__": "__main__", "kv": kv, "helper": gone.helper}
+        exec("missing = lambda item: item.gone or kv.MISSING\nhelped = lambda: helper()", script)
+        texts = [pickles.stored(script[name]) for name in ("missing", "helped")]
+    assert all(b"raft_actors.kv.gone" in base64.b64decode(text) for text in texts)
+    missing, helped = map(load, texts)
+    assert missing(SimpleNamespace(gone=False)) is kv.MISSING
+    with pytest.raises(kv.errors.ValueUnreadable, match=r"raft_actors\.kv\.gone\.helper"):
+        helped()
 
 
 @pytest.mark.parametrize("name", ["kv:shutdown", "_:load_actor", "os:system", "find", "_:load_table.__globals__"])

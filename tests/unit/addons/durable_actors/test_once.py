@@ -135,6 +135,26 @@ def test_a_once_id_with_other_arguments_is_rejected() -> None:
         Counter().finish(amount({"a": {1, 9}, "b": np.zeros(2)}))
 
 
+@pytest.mark.parametrize("handle", [lambda client: client, lambda client: client.queue("work")])
+def test_a_handle_is_the_same_argument_under_another_leader(handle: Any) -> None:
+    @kv.durable(key="forwarder")
+    class Forwarder:
+        def __init__(self) -> None:
+            self.count = 0
+
+        @kv.once(by="order")
+        def forward(self, order: str, target: Any) -> int:
+            self.count += 1
+            return self.count
+
+    def argument(leader: int, **options: Any) -> Any:
+        return handle(kv.Client("default", likely_leader=leader, **options))
+
+    assert [Forwarder().forward("a", argument(leader)) for leader in (0, 1)] == [1, 1]
+    with pytest.raises(kv.InvalidArgument, match="other arguments"):
+        Forwarder().forward("a", argument(0, timeout_s=7))
+
+
 @dataclass
 class Order:
     amount: int

@@ -15,7 +15,7 @@ Fingerprints are stored, so the result for a value must never change. A fingerpr
     "="    Nothing was normalized.
     "+"    Something was normalized.
     "@"    The value holds a handle of the durable object's own store, such as a client. The store's name was left
-           out, because a restore may change that name.
+           out, because a restore may change that name. Or no store was given, and the value holds any client.
     none   Release 1.1.0 has stored the fingerprint. That release normalized nothing.
 
 Compare fingerprints with `differ`, because an earlier release may have stored other digits for an equal value. `differ`
@@ -175,6 +175,9 @@ def _digest_content(value: Any, walk: _Walk, outer: tuple[int, ...]) -> bytes:
         walk.has_own_handle = True
         # A client counts by its options, such as its timeout. Another handle, such as a queue, counts by its name.
         content = _digest(options_of(value) if isinstance(value, Client) else value.name, walk, outer)
+    elif walk.own_store is None and issubclass(cls, Client):  # its pickle also holds a guess of the leader
+        walk.has_own_handle = True
+        content = _digest((value.group, options_of(value)), walk, outer)
     elif (form_of := _normal_form(cast("Any", cls))) is not None:
         walk.has_normal_form = True
         return _digest(form_of(value), walk, outer)
