@@ -47,5 +47,5 @@ def exports_of(package: str) -> dict[str, str]:
         for statement in (outer.body if isinstance(outer, ast.If) else [outer])
         if isinstance(statement, ast.ImportFrom) and statement.module
         for alias in statement.names
-        if alias.asname == alias.name
+        if alias.asname == alias.name or package == "raft_actors._stored_names"  # which has no other imports
     }

@@ -3,90 +3,74 @@
 stored.py reads this list as text, and nothing imports it. So a listed name can move to another module.
 """
 
-from raft_actors.addons.durable_actors.calls.generators import AsyncItems as AsyncItems
-from raft_actors.addons.durable_actors.calls.generators import SyncItems as SyncItems
-from raft_actors.addons.durable_actors.calls.instance import DurableInstance as DurableInstance
-from raft_actors.addons.durable_actors.calls.methods import target_of as target_of
-from raft_actors.addons.durable_actors.calls.nested import run_async as run_async
-from raft_actors.addons.durable_actors.calls.nested import run_sync as run_sync
-from raft_actors.addons.durable_actors.errors import KeyChanged as KeyChanged
-from raft_actors.addons.durable_actors.errors import MapFailed as MapFailed
-from raft_actors.addons.durable_actors.errors import MigrationFailed as MigrationFailed
-from raft_actors.addons.durable_actors.errors import StateRejected as StateRejected
-from raft_actors.addons.durable_actors.scheduling.waiting import Blocking as Blocking
-from raft_actors.addons.durable_actors.scheduling.waiting import Suspending as Suspending
-from raft_actors.addons.durable_actors.settings import DurableSettings as DurableSettings
-from raft_actors.addons.durable_actors.settings import Method as Method
-from raft_actors.addons.durable_actors.stored_names import EndedTask as EndedTask
-from raft_actors.addons.durable_actors.stored_names import cancelled_future as cancelled_future
-from raft_actors.addons.durable_actors.stored_names import ended_thread as ended_thread
-from raft_actors.addons.durable_actors.stored_names import load_actor as load_actor
-from raft_actors.addons.durable_actors.stored_names import load_collection as load_collection
-from raft_actors.addons.durable_actors.stored_names import load_group as load_group
-from raft_actors.addons.durable_actors.stored_names import load_in_place as load_in_place
-from raft_actors.addons.durable_actors.stored_names import load_list as load_list
-from raft_actors.addons.durable_actors.stored_names import load_named_handle as load_named_handle
-from raft_actors.addons.durable_actors.stored_names import load_other_client as load_other_client
-from raft_actors.addons.durable_actors.stored_names import load_outcome as load_outcome
-from raft_actors.addons.durable_actors.stored_names import load_own_client as load_own_client
-from raft_actors.addons.durable_actors.stored_names import load_table as load_table
-from raft_actors.addons.durable_actors.stored_names import load_unnamed_handle as load_unnamed_handle
-from raft_actors.addons.durable_actors.stored_names import new_primitive as new_primitive
-from raft_actors.addons.durable_actors.wrapping.wrappers import _adapt_subclass as _adapt_subclass
-from raft_actors.addons.durable_actors.wrapping.wrappers import _is_facade as _is_facade
-from raft_actors.addons.durable_actors.wrapping.wrappers import _no_constructor as _no_constructor
-from raft_actors.addons.durable_actors.wrapping.wrappers import _start as _start
-from raft_actors.analysis.checker.history import Deleted as Deleted
-from raft_actors.analysis.checker.history import Found as Found
-from raft_actors.analysis.checker.history import Mismatch as Mismatch
-from raft_actors.analysis.checker.history import Written as Written
-from raft_actors.analysis.checker.history import WrongType as WrongType
-from raft_actors.analysis.checker.history import _Unseen as _Unseen
-from raft_actors.cluster.caller.group import _connected as _connected
-from raft_actors.faults.model.plan import _Link as _Link
-from raft_actors.faults.model.plan import _LinkCounts as _LinkCounts
-from raft_actors.faults.model.plan import _LinkRules as _LinkRules
-from raft_actors.faults.model.plan import _Tally as _Tally
-from raft_actors.faults.model.rules import Cut as Cut
-from raft_actors.faults.model.rules import Delay as Delay
-from raft_actors.faults.model.rules import Drop as Drop
-from raft_actors.faults.model.rules import Duplicate as Duplicate
-from raft_actors.faults.model.rules import Isolate as Isolate
-from raft_actors.faults.model.rules import Partition as Partition
-from raft_actors.faults.model.rules import PickedMember as PickedMember
-from raft_actors.faults.model.rules import Reorder as Reorder
-from raft_actors.faults.model.rules import RoundTrips as RoundTrips
-from raft_actors.faults.model.rules import SlowDisk as SlowDisk
-from raft_actors.faults.model.rules import Topology as Topology
-from raft_actors.faults.model.rules import Unavailable as Unavailable
-from raft_actors.kv.calls import run as run
-from raft_actors.kv.client import _rebuild as _rebuild
-from raft_actors.kv.pickling.bytecode import load_code as load_code
-from raft_actors.kv.pickling.iterators import load_cycle as load_cycle
-from raft_actors.kv.pickling.older_pythons import Cycle as Cycle
-from raft_actors.kv.pickling.older_pythons import reject_removed as reject_removed
-from raft_actors.kv.pickling.pickles import _call as _call
-from raft_actors.kv.pickling.pickles import _load_class as _load_class
-from raft_actors.kv.pickling.pickles import _new_exception as _new_exception
-from raft_actors.kv.pickling.pickles import _set_attributes as _set_attributes
-from raft_actors.kv.pickling.stored_names import fill_array as fill_array
-from raft_actors.kv.pickling.stored_names import fill_container as fill_container
-from raft_actors.kv.pickling.stored_names import fill_holder as fill_holder
-from raft_actors.kv.pickling.stored_names import fill_object as fill_object
-from raft_actors.kv.pickling.stored_names import fill_record as fill_record
-from raft_actors.kv.pickling.stored_names import fill_tensor as fill_tensor
-from raft_actors.kv.pickling.stored_names import member_named as member_named
-from raft_actors.kv.pickling.stored_names import new_array_view as new_array_view
-from raft_actors.kv.pickling.stored_names import new_buffer_view as new_buffer_view
-from raft_actors.kv.pickling.stored_names import new_hook_holder as new_hook_holder
-from raft_actors.kv.pickling.stored_names import new_object as new_object
-from raft_actors.kv.pickling.stored_names import new_record as new_record
-from raft_actors.kv.pickling.stored_names import new_storage as new_storage
-from raft_actors.kv.pickling.stored_names import raise_graph_lost as raise_graph_lost
-from raft_actors.kv.pickling.stored_names import set_attributes as set_attributes
-from raft_actors.kv.pickling.stored_names import step_for_scheduler as step_for_scheduler
-from raft_actors.kv.pickling.stored_names import typed_storage as typed_storage
-from raft_actors.kv.pickling.stored_names import untyped_storage as untyped_storage
-from raft_actors.kv.protocol.conditions import _Mark as _Mark
-from raft_actors.kv.protocol.requests import Requests as Requests
-from raft_actors.kv.recipes.barrier import BarrierTimeout as BarrierTimeout
+from raft_actors.addons.durable_actors.calls.generators import AsyncItems, SyncItems
+from raft_actors.addons.durable_actors.calls.instance import DurableInstance
+from raft_actors.addons.durable_actors.calls.methods import target_of
+from raft_actors.addons.durable_actors.calls.nested import run_async, run_sync
+from raft_actors.addons.durable_actors.errors import KeyChanged, MapFailed, MigrationFailed, StateRejected
+from raft_actors.addons.durable_actors.scheduling.waiting import Blocking, Suspending
+from raft_actors.addons.durable_actors.settings import DurableSettings, Method
+from raft_actors.addons.durable_actors.stored_names import (
+    EndedTask,
+    cancelled_future,
+    ended_thread,
+    load_actor,
+    load_collection,
+    load_group,
+    load_in_place,
+    load_list,
+    load_named_handle,
+    load_other_client,
+    load_outcome,
+    load_own_client,
+    load_table,
+    load_unnamed_handle,
+    new_primitive,
+)
+from raft_actors.addons.durable_actors.wrapping.wrappers import _adapt_subclass, _is_facade, _no_constructor, _start
+from raft_actors.analysis.checker.history import Deleted, Found, Mismatch, Written, WrongType, _Unseen
+from raft_actors.cluster.caller.group import _connected
+from raft_actors.faults.model.plan import _Link, _LinkCounts, _LinkRules, _Tally
+from raft_actors.faults.model.rules import (
+    Cut,
+    Delay,
+    Drop,
+    Duplicate,
+    Isolate,
+    Partition,
+    PickedMember,
+    Reorder,
+    RoundTrips,
+    SlowDisk,
+    Topology,
+    Unavailable,
+)
+from raft_actors.kv.calls import run
+from raft_actors.kv.client import _rebuild
+from raft_actors.kv.pickling.bytecode import load_code
+from raft_actors.kv.pickling.iterators import load_cycle
+from raft_actors.kv.pickling.older_pythons import Cycle, reject_removed
+from raft_actors.kv.pickling.pickles import _call, _load_class, _new_exception, _set_attributes
+from raft_actors.kv.pickling.stored_names import (
+    fill_array,
+    fill_container,
+    fill_holder,
+    fill_object,
+    fill_record,
+    fill_tensor,
+    member_named,
+    new_array_view,
+    new_buffer_view,
+    new_hook_holder,
+    new_object,
+    new_record,
+    new_storage,
+    raise_graph_lost,
+    set_attributes,
+    step_for_scheduler,
+    typed_storage,
+    untyped_storage,
+)
+from raft_actors.kv.protocol.conditions import _Mark
+from raft_actors.kv.protocol.requests import Requests
+from raft_actors.kv.recipes.barrier import BarrierTimeout

@@ -62,20 +62,8 @@ from raft_actors.recording.recorder import Recorder
 
 __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
     # Public names. The packages that export them also export durable actors, so importing those would be a cycle.
-    "AsyncQueue",
-    "Client",
-    "Config",
-    "Encoded",
-    "MISSING",
-    "Queue",
-    "Transaction",
-    "TypeRule",
-    "ValueKind",
-    "Versioned",
-    "connect",
-    "register_types",
-    "value_of",
-    "version_of",
+    "AsyncQueue", "Client", "Config", "Encoded", "MISSING", "Queue", "Transaction", "TypeRule", "ValueKind",
+    "Versioned", "connect", "register_types", "value_of", "version_of",
     # The client's settings, which it does not show.
     "timeout_of",  # an actor's waits are as long as its client's
     "DEFAULT_TIMEOUT_S",  # a route reads its plan before it has a caller's timeout
@@ -166,7 +154,7 @@ __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
     "is_same_store",  # two names may mean one store
     "time_of_day_ms",  # timers follow the backend's clock
     "time_of_day_s",  # and so do the times of commits
-]
+]  # fmt: skip
 
 # -- how the client is set up -----------------------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """The errors that are the `result` of a failed Serve task.
 
-Task records store these errors as pickles, which name this module and the class. A reader that cannot import the class
-gets a `TaskFailed` with the stored text instead.
+Task records store these errors as pickles. A reader that cannot import the class gets a `TaskFailed` with the stored
+text instead.
 """
 
 from __future__ import annotations
