@@ -77,7 +77,7 @@ def part_of(path: str, value: object) -> str:
         return "simulation"
     if ".kv.recipes." in getattr(value, "__module__", ""):
         return "recipes"
-    if ".kv.durable_actors." in getattr(value, "__module__", "") and ".survival." not in value.__module__:
+    if ".addons.durable_actors." in getattr(value, "__module__", "") and ".survival." not in value.__module__:
         return "durable-actors"
     return PART_OF_PACKAGE[sys.modules[path.rpartition(".")[0]]]
 

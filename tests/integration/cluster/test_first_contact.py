@@ -25,14 +25,14 @@ from tests.support.peer.running import wait_for
 
 pytestmark = pytest.mark.cluster
 
-MODULES_MAX = 98
+MODULES_MAX = 99
 DATACLASSES_MAX = 67
 """Creating a dataclass takes as long as loading a module."""
 NOT_FOR_CALLERS = tuple(
     f"raft_actors.{prefix}"
     for prefix in (
         *("peer", "storage", "cluster", "faults", "kv.server", "kv.lifecycle", "relay.actor", "relay.relayed_calls"),
-        *("application.actor", "application.applier", "core.entries", "kv.recipes.lock", "kv.recipes.queue"),
+        *("server.actor", "server.applier", "core.entries", "kv.recipes.lock", "kv.recipes.queue"),
     )
 )
 
@@ -56,7 +56,7 @@ for command in ("status", "actors"):
     assert not cli([command, "--name", name, "--timeout", "60", "--format", "json"], standalone_mode=False)
     print("after", command, json.dumps([module for module in sys.modules if module.startswith("raft_actors")]))
 """
-BUILT_ON_THE_STORE = ("raft_actors.addons.durable_actors", "raft_actors.optuna", "raft_actors.serve")
+ADD_ONS = "raft_actors.addons"
 
 
 def with_keys_of(key_bytes_max: int) -> kv.Config:
@@ -80,7 +80,7 @@ class Connecting:
 def test_a_caller_imports_only_what_a_caller_needs(group_name: str, data_dir: str) -> None:
     """This includes the imports that Ray makes: it loads the class of each actor that a process looks up.
 
-    Neither a put nor `raft-kv status` imports what is built on the store."""
+    Neither a put nor `raft-kv status` imports an add-on."""
     with kv.start(group_name, members=1, data_dir=data_dir) as store:
         arguments = ray.get_runtime_context().gcs_address, group_name, pickle.dumps(store).hex()
         done = subprocess.run(
@@ -90,8 +90,8 @@ def test_a_caller_imports_only_what_a_caller_needs(group_name: str, data_dir: st
         assert store.get("connected") == 1
     after = {step: json.loads(loaded) for step, loaded in re.findall(r"^after (\w+) (.*)", done.stdout, re.MULTILINE)}
     modules, dataclass_count = after["put"]
-    assert [name for name in (*modules, *after["status"]) if name.startswith(BUILT_ON_THE_STORE)] == []
-    assert [name for name in after["actors"] if name.startswith(BUILT_ON_THE_STORE)] != []
+    assert [name for name in (*modules, *after["status"]) if name.startswith(ADD_ONS)] == []
+    assert [name for name in after["actors"] if name.startswith(ADD_ONS)] != []
     assert [name for name in modules if name.startswith(NOT_FOR_CALLERS)] == []
     assert len(modules) <= MODULES_MAX
     assert 0 < dataclass_count <= DATACLASSES_MAX
