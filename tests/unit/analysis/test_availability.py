@@ -13,8 +13,6 @@ import pytest
 from raft_actors.analysis import frame_from_rows, leader_gaps
 from raft_actors.errors import RunError
 
-pytestmark = pytest.mark.quick
-
 MS = 1_000_000
 
 

@@ -16,8 +16,6 @@ from raft_actors.analysis.stats.confidence import student
 from raft_actors.analysis.stats.summary import BOUNDS
 from tests.support.analysis.runs import S
 
-pytestmark = pytest.mark.quick
-
 
 def frame(latencies_ms: Any, seconds: float = 10, **columns: Any) -> pd.DataFrame:
     """Puts at an even rate. An infinite latency is a failure."""

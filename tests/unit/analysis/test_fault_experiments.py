@@ -38,8 +38,6 @@ from tests.support.analysis.runs import (
     steady,
 )
 
-pytestmark = pytest.mark.quick
-
 Rows = list[dict[str, Any]]
 
 

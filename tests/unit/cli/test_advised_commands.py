@@ -25,8 +25,6 @@ from tests.support.archive.rig import Path as ArchivePath
 from tests.support.kv.dumps import run
 from tests.support.repository.sources import FOLDERS, ROOT
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture
 def store(monkeypatch: pytest.MonkeyPatch) -> Iterator[kv.Client]:

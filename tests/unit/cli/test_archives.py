@@ -25,8 +25,6 @@ from raft_actors.kv.cli.main import cli
 from tests.support.archive import rig
 from tests.support.s3 import S3
 
-pytestmark = pytest.mark.quick
-
 
 def write_archive(uri: str, options: dict[str, str] | None = None, *, ended: bool = True) -> rig.Path:
     """Writes an archive with two owners. The second has a snapshot and two later segments."""

@@ -210,6 +210,7 @@ def test_a_shorter_entry_does_not_overtake_a_longer_one_with_its_start(
     asyncio.run(play())
 
 
+@pytest.mark.long
 def test_a_list_is_judged_by_its_nodes_and_by_whether_it_began(
     injector: FaultInjector, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

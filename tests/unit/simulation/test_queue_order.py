@@ -11,8 +11,6 @@ import pytest
 
 from raft_actors import kv, simulate
 
-pytestmark = pytest.mark.quick
-
 type Take = Callable[[kv.types.AsyncQueue], Awaitable[Any]]
 TAKES: dict[str, Take] = {
     "claim": lambda jobs: jobs.claim(timeout_s=None),

@@ -7,8 +7,6 @@ import pytest
 from raft_actors import kv, simulate
 from raft_actors.kv.server import change_log
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture(autouse=True)
 def _short_history(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,8 +20,6 @@ from raft_actors.kv.cli.options import Common
 from raft_actors.kv.testing import ManualClock, memory_store
 from tests.support.kv.waiters import LONG_S
 
-pytestmark = pytest.mark.quick
-
 
 @kv.durable(key="app/tracker", version=3)
 class Tracker:

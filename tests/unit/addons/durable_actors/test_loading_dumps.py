@@ -17,8 +17,6 @@ from raft_actors.kv.testing import memory_store
 from tests.support.kv.dumps import Pipe, dump, run
 from tests.support.kv.waiters import LONG_S
 
-pytestmark = pytest.mark.quick
-
 ANN = ".entities/shops/ann"
 
 

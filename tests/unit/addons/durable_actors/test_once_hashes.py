@@ -30,8 +30,6 @@ from tests.support.addons.durable import (
 )
 from tests.support.kv.waiters import LONG_S, until
 
-pytestmark = pytest.mark.quick
-
 
 class Till:
     def __init__(self, _: str = "") -> None:

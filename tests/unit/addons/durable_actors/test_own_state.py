@@ -21,7 +21,7 @@ from raft_actors.addons.durable_actors.state.changes import fingerprints
 from raft_actors.addons.durable_actors.store import unreserved
 from raft_actors.kv.errors import DurableActorError
 
-pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("kv_store")]
+pytestmark = pytest.mark.usefixtures("kv_store")
 generator = random.Random()
 
 

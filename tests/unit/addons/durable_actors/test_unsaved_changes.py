@@ -19,8 +19,6 @@ from raft_actors.kv.errors import TypeMismatch
 from tests.support.addons.durable import DurableRig, Exited, answer_lost, die, full, on_a_loop
 from tests.support.kv.waiters import LONG_S
 
-pytestmark = pytest.mark.quick
-
 
 class Base:
     def __init__(self, _: str = "") -> None:

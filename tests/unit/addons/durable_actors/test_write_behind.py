@@ -44,8 +44,6 @@ from tests.support.addons.durable import (
 )
 from tests.support.kv.waiters import until
 
-pytestmark = pytest.mark.quick
-
 NEVER_S = 3600
 
 

@@ -19,8 +19,6 @@ from raft_actors.kv.testing import ManualClock
 from tests.support.addons.tasks import App, Gate
 from tests.support.kv.waiters import LONG_S, until
 
-pytestmark = pytest.mark.quick
-
 Apps = Callable[..., App]
 
 

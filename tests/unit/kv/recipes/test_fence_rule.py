@@ -30,8 +30,6 @@ from raft_actors.kv.server import machine
 from raft_actors.kv.testing import crash, memory_store
 from tests.support.kv.waiters import LONG_S
 
-pytestmark = pytest.mark.quick
-
 type Steps = tuple[Callable[[], Any], Callable[[], Any], Callable[[], Any]]
 """Take the lock "x" and return its permit; write; give the lock up."""
 
