@@ -1,7 +1,7 @@
 """Translates the names in a stored pickle, if a later release has moved the function or class that a name means.
 
 For example, release 1.0.0 pickled a `kv.Table` as a call of `pickling._table`, which is now `stored_names.load_table`.
-Releases up to 3.2 wrote such names, and a user's own pickler still does. Rows are only ever added here, because stored
+Releases up to 3.2 wrote such names, and a user's own pickler still does. No row is ever removed, because stored
 data stays readable. The store calls `current_name`, and `OldModules` serves a user's own `pickle.load`.
 """
 

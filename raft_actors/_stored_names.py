@@ -1,6 +1,7 @@
 """The private classes and functions that stored pickles name. Never rename or remove one, or change its parameters.
 
-stored.py reads this list as text, and nothing imports it. So a listed name can move to another module.
+stored.py reads this list as text, and nothing imports it. If you move a listed name, correct its import here. A name
+that is missing here is stored with its module, so add a value that needs it to tests/unit/kv/test_release_pickles.py.
 """
 
 from raft_actors.addons.durable_actors.calls.generators import AsyncItems, SyncItems

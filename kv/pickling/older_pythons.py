@@ -1,4 +1,5 @@
-"""Loads the objects of the standard library whose pickles have changed since Python 3.11.
+"""Loads the objects of the standard library whose pickles have changed since Python 3.11, and stored code
+that names a module of ours that is gone.
 
 pickles.py asks `find` for each name in a pickle. bytecode.py deals with an older Python's code, and new_fields.py with
 the attributes that a standard class has gained.
