@@ -214,8 +214,8 @@ def test_the_manuals_steps_upgrade_durable_actors_and_find_a_forgotten_one(
         found = cluster.run(ACTORS + AFTER_THE_UPGRADE)
         assert "across_jobs=True" in found["unasked"]
         # A process that cannot import an actor's class passes no argument by position, and modules have moved since.
-        # The class of 3.2 can be imported, and its call waits for the store that the upgrade has ended.
-        assert found["forgotten"].startswith("GetTimeoutError" if old_release == "3.2.0" else QUOTED)
+        # From 1.1 on, _renamed.py leads to them. The call then waits for the store that the upgrade has ended.
+        assert found["forgotten"].startswith(QUOTED if old_release == "1.0.0" else "GetTimeoutError")
         assert f"`{QUOTED}`" in UPGRADE_PAGE
         assert found["counts"] == [2, 2, 2]
         output = shell(cluster, sys.executable, steps(5))
@@ -374,7 +374,7 @@ with memory_store() as store:
 
 @pytest.mark.slow_cluster
 @pytest.mark.parametrize("old_release", ["2.1.0"])
-def test_an_earlier_release_rejects_an_entity_with_bundles_and_leaves_it_intact(
+def test_an_earlier_release_rejects_entities_with_and_without_bundles_and_leaves_them_intact(
     tmp_path: Path, old_python: Path
 ) -> None:
     def one_turn(python: Path | str) -> list[str]:
@@ -383,5 +383,5 @@ def test_an_earlier_release_rejects_an_entity_with_bundles_and_leaves_it_intact(
 
     assert one_turn(old_python) == ["1", "1"]
     assert one_turn(sys.executable) == ["2", "2"]
-    assert one_turn(old_python) == ["3", "IncompatibleVersion"]
-    assert one_turn(sys.executable) == ["4", "3"]
+    assert one_turn(old_python) == ["IncompatibleVersion", "IncompatibleVersion"]
+    assert one_turn(sys.executable) == ["3", "3"]
