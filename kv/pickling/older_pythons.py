@@ -51,7 +51,7 @@ def find(module: str, name: str, import_: Callable[[str, str], Any]) -> Any:
     except (AttributeError, ModuleNotFoundError) as error:
         # A stored class may hold a private helper of its Python, as a `Protocol` does, that only foreign code calls.
         # Stored code of ours may likewise hold a helper from a module that is gone.
-        if (module in sys.stdlib_module_names and name.startswith("_")) or _lacks_our_module(error):
+        if (module in sys.stdlib_module_names and name.startswith("_")) or _is_gone(module, error):
             return partial(reject_removed, f"{module}.{name}")
         raise
 
@@ -62,12 +62,12 @@ def import_if_present(subimport: Callable[[str], Any], module: str) -> Any:
     try:
         return subimport(current_module(module))
     except ModuleNotFoundError as error:
-        if not _lacks_our_module(error):
+        if not _is_gone(module, error):
             raise
 
 
-def _lacks_our_module(error: Exception) -> bool:
-    return isinstance(error, ModuleNotFoundError) and str(error.name).startswith("raft_actors.")
+def _is_gone(module: str, error: AttributeError | ModuleNotFoundError) -> bool:
+    return isinstance(error, ImportError) and all(str(x).startswith("raft_actors.") for x in (module, error.name))
 
 
 def reject_removed(name: str, *_: Any, **__: Any) -> NoReturn:

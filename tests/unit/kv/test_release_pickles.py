@@ -235,6 +235,13 @@ def test_stored_code_opens_after_a_private_module_is_gone(monkeypatch: pytest.Mo
         helped()
 
 
+def test_a_users_module_that_cannot_be_imported_does_not_count_as_gone(tmp_path, monkeypatch) -> None:
+    (tmp_path / "outdated_app.py").write_text("import raft_actors.kv.gone\ndef work(): ...")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(kv.errors.ValueUnreadable, match="ModuleNotFoundError"):
+        kv.decode(Encoded(bytes([kv.types.ValueKind.OPAQUE]) + b"coutdated_app\nwork\n."))
+
+
 @pytest.mark.parametrize("name", ["kv:shutdown", "_:load_actor", "os:system", "find", "_:load_table.__globals__"])
 def test_a_state_without_allow_pickle_reaches_nothing_through_a_stored_name(name: str) -> None:
     class Named:
