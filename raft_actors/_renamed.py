@@ -5,7 +5,8 @@ Releases up to 3.2 wrote such names, and a user's own pickler still does. No row
 data stays readable. The store calls `current_name`, and `OldModules` serves a user's own `pickle.load`.
 """
 
-import importlib
+import importlib.util
+from contextlib import suppress
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Final
@@ -79,7 +80,10 @@ class OldModules:
     so Python asks it only for modules that do not exist."""
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
-        return None if current_module(name) == name else ModuleSpec(name, self, is_package=True)  # type: ignore[arg-type]
+        with suppress(ModuleNotFoundError):  # Python must report the name that was asked for, as `help` expects
+            if (new := current_module(name)) != name and importlib.util.find_spec(new):
+                return ModuleSpec(name, self, is_package=True)  # type: ignore[arg-type]
+        return None
 
     def create_module(self, _: ModuleSpec) -> None:
         """Asks for an ordinary module."""
@@ -89,5 +93,5 @@ class OldModules:
             module, name = current_name(old.__name__, attribute)
             return getattr(importlib.import_module(module), name)
 
-        importlib.import_module(current_module(old.__name__))  # raises if that module does not exist either
+        importlib.import_module(current_module(old.__name__))  # so that `forward` raises only `AttributeError`
         vars(old)["__getattr__"] = forward

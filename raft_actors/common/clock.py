@@ -20,9 +20,8 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import Context
-from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from raft_actors.common.system import clock_that_counts_sleep
 from raft_actors.errors import UnsupportedEnvironment
@@ -56,8 +55,7 @@ def lease_clock_s() -> float:
     return time.clock_gettime(LEASE_CLOCK)
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseTiming:
+class LeaseTiming(NamedTuple):
     """The lengths of a durable actor's read lease and of the wait for its end, and the clock that measures both."""
 
     lease_s: float

@@ -106,7 +106,7 @@ def test_a_program_that_imports_only_pickle_loads_a_table_of_3_2() -> None:
 
 @pytest.mark.parametrize("module", ["kv.durable_actors.nothing", "application.nothing", "serve.nothing", "nothing"])
 def test_a_module_that_never_existed_is_not_forwarded(module: str) -> None:
-    with pytest.raises(ModuleNotFoundError):
+    with pytest.raises(ModuleNotFoundError, match=f"'raft_actors.{module}'"):
         import_module(f"raft_actors.{module}")
 
 

@@ -28,7 +28,7 @@ OLD: Final = "old"
 
 def set_wait(*, waits: bool) -> None:
     """Affects this process, also an actor that has connected already. With a wait of 0, no mark would be written."""
-    object.__setattr__(RAY.lease_timing, "wait_s", ACTOR_LEASE_WAIT_S if waits else 1e-9)
+    type(RAY).lease_timing = RAY.lease_timing._replace(wait_s=ACTOR_LEASE_WAIT_S if waits else 1e-9)
 
 
 @kv.durable(store=STORE, key=KEY)

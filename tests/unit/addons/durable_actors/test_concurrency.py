@@ -775,6 +775,7 @@ async def test_a_background_task_is_saved_by_a_timer_and_begins_again_with_a_new
     outside.put_nowait(3)
     await eventually(lambda: kv.read_durable(store, "it") == {"done": [1, 3]})
     assert first_task.cancelled()
+    live(worker).timers.close()  # or the timer could start a task while the loop closes
 
 
 @on_a_loop
