@@ -62,7 +62,7 @@ class StoreBackend:
     alarms: set[Any] = set()  # noqa: RUF012
     """The work that is due at a time of day. A test's clock waits for it (`Alarm`), and the real clock does not."""
     has_operators = True
-    """Whether anybody reads the metrics and reports of the store's durable actors, or advice about later jobs."""
+    """Whether durable actors export metrics and reports, and warn if a later Ray job could not use their state."""
     needs_ray = True
     """Whether the store's clients, actors and hosts depend on this process's connection to Ray."""
     has_ended = False

@@ -1,4 +1,4 @@
-"""Tests the storage campaigns' memory limits: the peak of one call, and the address space of a process."""
+"""The storage campaigns limit the memory that one call allocates, and the virtual memory of their process."""
 
 from __future__ import annotations
 

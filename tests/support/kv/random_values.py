@@ -50,7 +50,7 @@ SMALL_BYTES_MAX: Final = 40
 
 
 def random_list(rng: random.Random, depth: int = 0) -> list[Any]:
-    """Mostly leaves of one kind, with a few other elements among them."""
+    """Returns a list of random values from one generator in `LEAVES`, with up to three other values inserted."""
     leaf = rng.choice(LEAVES)
     elements = [leaf(rng) for _ in range(rng.choice(LONG_LENGTHS if rng.random() < 0.002 else LENGTHS))]
     for _ in range(rng.choice((0, 0, 1, 3))):

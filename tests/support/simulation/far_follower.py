@@ -1,7 +1,7 @@
 """Counts the snapshots that a distant follower fetches.
 
 benchmarks/bad_networks.py runs this file as a script with another checkout's package, so it imports nothing from
-`tests`. It prints the figures of one trial as JSON.
+`tests`. The script prints the measurements of one simulated run as JSON.
 """
 
 from __future__ import annotations
