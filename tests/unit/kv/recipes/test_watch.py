@@ -697,10 +697,11 @@ class TestManyWatchers:
     def test_a_flood_of_other_keys_is_no_gap(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
+        """The history holds only six changes, so each write waits until the watch has a call pending."""
         monkeypatch.setattr(change_log, "BYTES_MAX", 2_000)
         with store.watch("a") as changes:
-            until(lambda: any(servers.watchers.values()))
             for number in range(50):
+                until(lambda: any(servers.watchers.values()))
                 store.put("other", number)
             store.put("a", 1)
             assert not next(changes).after_gap
