@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from raft_actors import kv
+from raft_actors import Group, kv
 from raft_actors.addons.durable_actors.state.objects.parts import saved_parts
 from raft_actors.addons.durable_actors.state.warnings import differences, id_keys, losses, module_globals
 from tests.support.addons.boxes import Sketch, box
@@ -302,3 +302,13 @@ def test_a_type_rule_silences_the_warnings_about_its_class(caplog: pytest.LogCap
     rules = [kv.TypeRule(cls, compare=False) for cls in (Careless, Tool)]
     box(types=rules).keep([Careless("database", database=1), refund, Tool(UNSET)])
     assert caplog.messages == []
+
+
+def test_our_handles_cause_no_warning_but_a_users_object_in_one_of_our_records_does(caplog) -> None:
+    actor, store = box(), kv.connect()
+    store.began = "created"  # as by `kv.start`
+    actor.keep([store, store.aio, store.queue("work"), Group("tally")])
+    assert warnings(caplog) == []
+    actor.keep(kv.types.Versioned(Sketch([1]), 7))
+    [warning] = warnings(caplog)
+    assert "Sketch is incomplete" in warning

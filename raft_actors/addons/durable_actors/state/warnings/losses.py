@@ -82,7 +82,7 @@ def warn_of_losses(values: Iterable[tuple[str, Any]], actor: object) -> None:
                 type(actor).__name__,
                 loss.path.removesuffix(".grad_fn"),
             )
-        else:
+        elif not loss.cause.__module__.startswith("raft_actors."):  # our classes omit only what belongs to a process
             warn_once(
                 "the pickle of %s is incomplete, so a restart would change the state: %s. Pass types=[kv.TypeRule(cls, "
                 "save=..., load=...)] to kv.durable, or kv.TypeRule(cls, compare=False) if the difference is harmless",
