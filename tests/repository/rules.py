@@ -255,6 +255,19 @@ def harnesses_in_add_ons(sources: Sources) -> Iterator[str]:
                     yield f"{file.path}: {found.name}: let the store's backend supply what differs in a test"
 
 
+def add_ons_through_exports(sources: Sources) -> Iterator[str]:
+    """The store uses no name that a public package exports from an add-on. import-linter sees only the package."""
+    exported = {
+        f"{file.module}.{found.name.rpartition('.')[2]}"
+        for file in sources.files
+        for found in file.imports
+        if file.module in PACKAGES and found.name.startswith("raft_actors.addons.")
+    }
+    for file in sources.files:
+        for name in sorted(exported & {*(found.name for found in file.imports), *(name for name, _ in file.uses)}):
+            yield f"{file.path}: {name} belongs to an add-on: move this code there"
+
+
 NEEDS_THE_HEAD = (
     "ray.get_actor",
     "ray.nodes",

@@ -19,6 +19,7 @@ RULES: tuple[Callable[[Sources], Iterator[str]], ...] = (
     rules.banned_uses,
     rules.private_uses_of_the_client,
     rules.harnesses_in_add_ons,
+    rules.add_ons_through_exports,
     rules.unbounded_head_calls,
     rules.missing_docstrings,
     rules.missing_inits,

@@ -25,7 +25,7 @@ from tests.support.repository.blocks import (
 )
 from tests.support.repository.sources import FOLDERS
 
-FILE = re.compile(r"`((?:tests|docs|raft_actors|kv|analysis)/[\w./-]*\w)`")
+FILE = re.compile(r"`((?:tests|benchmarks|docs|raft_actors|kv|analysis)/[\w./-]*\w)`")
 CODE_CHARACTERS_MAX = 120
 """What the built site shows of a line in a window of 1,280 pixels (docs/site/style.css)."""
 CELL_WORDS_MAX = 39

@@ -76,6 +76,14 @@ BROKEN = [
         "in a test",
     ),
     (rules.harnesses_in_add_ons, {"raft_actors/addons/x.py": "from raft_actors.kv import stand_ins"}, "in a test"),
+    *(
+        (
+            rules.add_ons_through_exports,
+            {"kv/__init__.py": "from raft_actors.addons.x import send as send", "kv/cli/x.py": use},
+            "raft_actors.kv.send belongs to an add-on",
+        )
+        for use in ("from raft_actors.kv import send", "from raft_actors import kv\nkv.send()")
+    ),
     (rules.banned_uses, {"kv/server/x.py": "import importlib\nimportlib.import_module('ray')"}, "import it at the top"),
     (rules.unbounded_head_calls, {"kv/lifecycle.py": "import ray\nray.get_actor(name)"}, "ray.get_actor hangs"),
     (rules.unbounded_head_calls, {"kv/lifecycle.py": "from ray import nodes\nask_head(nodes())"}, "ray.nodes hangs"),
@@ -117,6 +125,13 @@ PERMITTED = [
     (rules.banned_uses, {"raft_actors/peer/peer.py": "import random, time\ndice: random.Random\ntime.monotonic()"}),
     (rules.banned_uses, {"kv/cli/main.py": "print(1)", "kv/server/x.py": "console.print(1)"}),
     (rules.harnesses_in_add_ons, {rules.STORE_BOUNDARY: "from raft_actors.backends import backend_named"}),
+    (
+        rules.add_ons_through_exports,
+        {
+            "kv/__init__.py": "from raft_actors.addons.x import y as y",
+            "kv/cli/x.py": "from raft_actors.kv import start",
+        },
+    ),
     (rules.unbounded_head_calls, {"kv/lifecycle.py": "import ray\nask_head(ray.nodes)\npeer.status.remote()"}),
     (rules.unbounded_head_calls, {"kv/lifecycle.py": "create_or_find(name, lambda: Keeper.options().remote())"}),
     (rules.missing_docstrings, {"kv/server/x.py": FINE}),

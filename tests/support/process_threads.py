@@ -1,6 +1,6 @@
 """Ends the threads that the product keeps for as long as its process lives, so that none outlives a test.
 
-What is built on the store is imported only where it is ended, because the store's tests also run without it.
+An add-on is imported only where it is ended, so that a test of the store does not wait for that import.
 """
 
 from __future__ import annotations

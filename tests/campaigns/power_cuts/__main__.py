@@ -49,7 +49,7 @@ def main() -> int:
             noun="cuts",
             parameters={"first": first, "cuts_per_image": cuts_per_image},
             unit_deadline_s=UNIT_DEADLINE_S,
-            code=("raft_actors", "tests/unit/storage", "tests/campaigns", "tests/campaigns/power_cuts"),
+            code=("raft_actors", "tests/support/storage", "tests/campaigns/power_cuts"),
             must_be_seen=MUST_BE_SEEN if units * cuts_per_image >= CUTS_ENOUGH else (),
             options=options,
         )

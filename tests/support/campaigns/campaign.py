@@ -113,7 +113,7 @@ class Campaign:
         self._noun = noun
         self._parameters = dict(parameters)
         self._deadline_s = unit_deadline_s
-        self._code = tuple(code)
+        self._code = (*code, "tests/support/campaigns")  # every result depends on the runner
         self._must_be_seen = tuple(must_be_seen)
         self._why_void = why_void
         self._units_per_process = units_per_process
