@@ -12,8 +12,7 @@ The request never depends on the creator's own niceness. For example, the driver
 and even the variable, although the cluster's workers have neither.
 
 A value in a `runtime_env` takes precedence over the request: the store's `runtime_env` for the members and the keeper,
-and the job's for the hosts of entities and the recorder. Tasks and actors that an entity creates inherit its host's
-value.
+and the job's for the hosts of entities. Tasks and actors that an entity creates inherit its host's value.
 """
 
 from __future__ import annotations

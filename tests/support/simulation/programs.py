@@ -173,13 +173,15 @@ def experiment(store: kv.Client, injector: Faults, until: Until) -> None:
     until(lambda: all(row["params"]["took_effect"] for row in injector.faults()))
     injector.heal()
 
+    # The pause precedes the kill, because it needs the member's server, which may restart later than its peer.
+    injector.pause(paused := injector.pick("follower", timeout_s=PATIENT_S), for_s=PATIENT_S)
+    assert store.get("k") == "first"
+    assert injector.resume(paused)
+
     injector.kill(killed := injector.pick("leader", timeout_s=PATIENT_S))
     store.put("k", "after the kill")
-    until(lambda: killed in injector.subscribers())
-
-    injector.pause(paused := injector.pick("follower", timeout_s=PATIENT_S), for_s=PATIENT_S)
     assert store.get("k") == "after the kill"
-    assert injector.resume(paused)
+    until(lambda: killed in injector.subscribers())
 
     injector.isolate(injector.pick("leader", timeout_s=PATIENT_S))
     store.put_many({"a": 1, "b": 2})
