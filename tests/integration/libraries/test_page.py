@@ -74,6 +74,7 @@ def test_the_report_renders_and_sorts_in_a_browser(page: Path, size: str, dark: 
         "--headless=new",
         "--no-sandbox",
         "--disable-gpu",
+        "--host-resolver-rules=MAP * ~NOTFOUND",  # or the browser asks its maker for updates
         f"--window-size={size}",
         f"--user-data-dir={tmp_path}",
     ]
