@@ -124,9 +124,10 @@ class Head:
     def error(self, outcome: Outcome, silent_s: float = 0.0) -> HeadUnreachable:
         """Returns the error for the present silence, or for `silent_s` if that is longer."""
         effect = "nothing happened" if outcome == "not_done" else "so the call may have taken effect, or may yet"
+        advice = "call again" if outcome == "not_done" else "check whether it took effect before you call again"
         return HeadUnreachable(
             f"Ray's head has not answered for {max(silent_s, self.silent_s):.0f} s, {effect}: check the head node and "
-            "the network to it, and call again when `ray status` answers",
+            f"the network to it. When `ray status` answers, {advice}",
             outcome=outcome,
         )
 

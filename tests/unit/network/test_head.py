@@ -68,6 +68,12 @@ def test_an_abandoned_change_is_unknown_and_an_abandoned_read_is_not_done(world:
     assert world.failure("create", once=True).outcome == "unknown"
 
 
+def test_only_a_call_without_effect_is_advised_to_repeat_unchecked(world: FakeHead) -> None:
+    """A repeated `add` of a member would add a second one."""
+    assert str(world.failure()).endswith("answers, call again")
+    assert str(world.failure("create", once=True)).endswith("check whether it took effect before you call again")
+
+
 def test_a_change_in_an_inner_call_counts_for_the_outer_one(world: FakeHead) -> None:
     with scope(world.head, SHORT_S, None):
         with scope(world.head, LONG_S, None):
