@@ -209,6 +209,6 @@ def _require_targets(outline: Outline, sim: Simulation[Any]) -> None:
             raise ConfigError(  # for an unwaiting task, the run with `batch_writes=False` decides
                 f"the task {task!r} changes the outside world twice without waiting, near {place}, so no kill could "
                 "come between the changes: call time.sleep(0) after the first. If they are one atomic step, run in "
-                "another thread, follow a flock, or hold a lock or an SQLite transaction, make both in a method of an "
-                "object that you pass to sim.outside instead. Files and SQLite databases belong to the outside world"
+                "another thread or after flock(), or hold a lock or an SQLite transaction, make both in a method of "
+                "an object that you pass to sim.outside instead. Files and SQLite databases belong to the outside world"
             )
