@@ -1,6 +1,7 @@
 """The data that each release has left: a copy, a backup and a crashed directory of one store.
 
-`make release-data` writes this release's. An archive is never written again once its release is out.
+`make release-data` writes this release's. An archive is never written again once its release is out. The data of a
+development version stays too, because users may have installed that version from the main branch.
 """
 
 from __future__ import annotations
