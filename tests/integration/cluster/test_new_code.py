@@ -22,7 +22,7 @@ import raft_actors
 from raft_actors import kv
 from raft_actors.cluster.caller.shutdown import end_keeper
 from raft_actors.core.types import MemberId
-from raft_actors.errors import NoQuorum, StartFailed, Timeout
+from raft_actors.errors import NoQuorum, PeerFailed, StartFailed, Timeout
 from raft_actors.kv.cli.doctor import examine
 from raft_actors.storage.directory import write_stopped
 from raft_actors.storage.inspection import member_path
@@ -37,6 +37,7 @@ from tests.support.cluster.world import (
     lose_member_1,
     query_member,
     row_of,
+    save_snapshot,
 )
 from tests.support.storage.persister import SqlitePersister
 
@@ -505,3 +506,24 @@ def test_the_guides_steps_undo_a_wrong_snapshot(group_name: str, data_dir: str, 
         shutil.copytree(copy, directory)
     with raft_actors.start(group_name, bank(1), data_dir=data_dir):
         await_answer(group_name, b"99")
+
+
+@pytest.mark.slow_cluster
+def test_the_guides_steps_keep_the_only_member_that_a_wrong_restore_has_spared(group_name: str, data_dir: str) -> None:
+    forgetful = bank(1, restore=lambda self, chunks: list(chunks))
+    group = raft_actors.start(group_name, forgetful, data_dir=data_dir)
+    group.submit(b"100")
+    for member in (1, 2):
+        eventually(lambda member=member: query_member(group_name, member, b"") == b"99")
+        save_snapshot(group.peers[member])
+        kill_process(row_of(group_name, member).server_pid)
+        eventually(lambda member=member: query_member(group_name, member, b"") == b"0")
+    group.submit(b"11")
+    eventually(lambda: "differs from the majority's" in str(row_of(group_name, 0).error))
+    assert group.query(b"") == b"10"
+
+    with pytest.raises(PeerFailed):
+        group.shutdown()
+    plan = kv.admin.plan_recovery(group_name, 0, data_dir=data_dir)
+    with kv.admin.recover(plan, force_new_cluster=True, state_machine=bank(1), data_dir=data_dir) as group:
+        assert group.query(b"") == b"109"
