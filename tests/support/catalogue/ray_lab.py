@@ -123,7 +123,9 @@ class RayLab(Lab):
         return bool(status["state"] == "running")
 
     def log_bytes(self, *, without: int | None = None) -> int:
-        return max(status.log_bytes or 0 for status in self._group.status() if status.id != without)
+        # The group's status would wait for a killed member, for longer than a row waits for its logs to shrink.
+        asked = [self._peer(each).status.remote() for each in self.members if each not in {*self.down, without}]
+        return max(int(status["log_bytes"]) for status in ray.get(asked, timeout=ANSWER_S))
 
     def save_snapshots(self) -> None:
         wanted = {member: max(self.applied_by(member), default=0) for member in self.connected}
