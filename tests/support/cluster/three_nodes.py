@@ -40,6 +40,7 @@ from tests.support.cluster.world import (
     all_running,
     eventually,
     forkservers,
+    has_ended,
     kill_process,
 )
 
@@ -118,7 +119,7 @@ class Nodes:
             )
 
     def kill(self, rack: str) -> None:
-        """SIGKILL for all processes of the node."""
+        """SIGKILL for the node's raylet and agents. Its workers still answer until they notice, within a second."""
         self._cluster.remove_node(self._nodes.pop(rack), allow_graceful=False)
 
     @contextlib.contextmanager
@@ -222,7 +223,9 @@ def main(root: Path) -> dict[str, Any]:
         eventually(lambda: all(member.snapshot_index for member in kv.status(NAME).members))
         saw["directories"] = directories(root)
 
+        pid = eventually(lambda: kv.status(NAME).members[2].pid)
         nodes.kill("c")
+        eventually(lambda: has_ended(pid))
         store.put("while c is away", 1, timeout_s=20.0)
         nodes.add("c")
         members = eventually(lambda: all_running(NAME))
