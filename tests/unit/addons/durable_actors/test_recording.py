@@ -153,9 +153,11 @@ async def test_overlapping_calls_keep_their_own_bytes(finish: Finish) -> None:
     await asyncio.wait([held])
     with pytest.raises(kv.Interrupted):
         await begin("1", Feed().hold)
-    run = finish()
-    assert list(run.calls["outcome"]) == ["cancelled", "returned", "interrupted"]
-    assert list(run.calls["attribute"].dropna()) == ["held", "number"]
+    # Not by start time: that is computed when a call is recorded, so a pause can swap two calls that began together.
+    calls = finish().calls.sort_values("method", kind="stable")
+    assert list(calls["method"]) == ["count", "hold", "hold"]
+    assert list(calls["outcome"]) == ["returned", "cancelled", "interrupted"]
+    assert list(calls["attribute"].dropna()) == ["number", "held"]
 
 
 def test_the_rows_that_a_kill_loses_are_a_gap_and_other_keys_are_still_checked(
