@@ -123,7 +123,7 @@ class RayLab(Lab):
         return bool(status["state"] == "running")
 
     def log_bytes(self, *, without: int | None = None) -> int:
-        # The group's status would wait for a killed member, for longer than a row waits for its logs to shrink.
+        # `Group.status` waits for a killed member, which can take longer than the test's time limit.
         asked = [self._peer(each).status.remote() for each in self.members if each not in {*self.down, without}]
         return max(int(status["log_bytes"]) for status in ray.get(asked, timeout=ANSWER_S))
 

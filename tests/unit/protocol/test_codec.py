@@ -68,7 +68,8 @@ u32 = st.integers(0, 2**32 - 1)
 ids = st.binary(min_size=16, max_size=16)
 entry_ids = st.builds(EntryId, u64, u64)
 members = st.lists(
-    st.tuples(u32, ids, st.booleans()).filter(lambda each: any(each[1]) or not each[2]),  # an empty slot cannot vote
+    # An id of zeros marks an empty slot, which cannot be a voter.
+    st.tuples(u32, ids, st.booleans()).filter(lambda each: any(each[1]) or not each[2]),
     max_size=5,
     unique_by=(lambda each: each[0], lambda each: each[1]),
 )
