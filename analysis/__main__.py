@@ -92,20 +92,9 @@ def main() -> None:
     help="Group the operations by this column of the run's `ops` table, such as op or client; or by phase, by "
     "fault, or by a parameter such as drop_request. Repeat the option to group by several columns.",
 )
-@click.option(
-    "--include-failed", is_flag=True, help="Include operations that failed or timed out in the latency statistics."
-)
-@click.option(
-    "--failed-as-slowest",
-    is_flag=True,
-    help="Like --include-failed, but rank a failure as slower than every answer. A percentile among the failures then "
-    "has no number.",
-)
 @SPANS
 @escaping_errors()
-def summary_command(
-    run: Path, output: str, by: tuple[str, ...], include_failed: bool, failed_as_slowest: bool, spans: bool
-) -> None:
+def summary_command(run: Path, output: str, by: tuple[str, ...], spans: bool) -> None:
     """Show the throughput and latency of a run.
 
     RUN is the directory of a recorded run. The command also shows, for each change of leader, how long writes or reads
@@ -113,11 +102,7 @@ def summary_command(
     """
     with _rejecting_bad_input(has_by=True):
         loaded = analysis.load_run(run)
-        table = analysis.summary(
-            _spans_of(loaded) if spans else loaded,
-            list(dict.fromkeys(by)),
-            include_failed="as_slowest" if failed_as_slowest else include_failed,
-        )
+        table = analysis.summary(_spans_of(loaded) if spans else loaded, list(dict.fromkeys(by)))
         gaps = analysis.leader_gaps(loaded)
     _warn_about(loaded)
     _note_stopped_members(output, loaded)
@@ -125,8 +110,8 @@ def summary_command(
     headline = {name: loaded.meta.get(name) for name in shown}
     # The tables on durable actors that have rows, by the name of the function that computes each.
     actors = {name: rows for name in ACTOR_TABLES if len(rows := getattr(analysis, name)(loaded))}
-    if output == "table" and table["failed_share"].any() and not (include_failed or failed_as_slowest):
-        click.echo("The latencies leave out the failures. --failed-as-slowest includes them.")
+    if output == "table" and table["failed_share"].any():
+        click.echo(wording.RANKED_NOTE)
     if output == "table" and len(loaded.faults) and "fault" not in by:
         click.echo(f"The run has {wording.counted(len(loaded.faults), 'fault')}. --by fault shows the cost.")
     if output == "table" and table["p50_low_ms"].count():

@@ -45,6 +45,14 @@ CALLED: Final = {
     "forget": "delete (lock, queue ...)",
 }
 """For each `op` that is named like no public method: the call that it is part of."""
+FAILED: Final = "failed"
+"""Stands in a table for a latency that is among the failures. "-" stands for too little data."""
+RANKED: Final = re.compile(r"(mean|max|p[\d.]+)_ms|(?P<side>one_|other_)ms")
+"""The columns of `summary`, `percentiles` and `compare` in which a failure ranks as slower than every answer."""
+RANKED_NOTE: Final = (
+    f'A failure ranks as slower than every answer. "{FAILED}": the percentile is among the failures. "-": it needs '
+    "more data, such as 100 operations for p99."
+)
 NAME_CHARACTERS: Final = 30
 SEEDS_NAMED_MAX: Final = 4
 KINDS_NAMED_MAX: Final = 3
@@ -68,9 +76,23 @@ def percent(share: float) -> str:
 
 def measure(column: str, value: float) -> str:
     """A value in a table. Seconds keep their milliseconds, even late in a run."""
+    if value == math.inf and RANKED.fullmatch(column):
+        return FAILED
     if column.endswith("failed_share"):
         return percent(value)
     return f"{value:,.3f}" if column.endswith("_s") else number(value)
+
+
+def with_infinite_failures(frame: pd.DataFrame) -> pd.DataFrame:
+    """Returns a table of latencies with infinity in place of each NaN that is among the failures.
+
+    In a row with a failure, that is every NaN: if there are too few operations for a quantile, its rank is the last.
+    """
+    latencies = {}
+    for name in map(str, frame.columns):
+        if (match := RANKED.fullmatch(name)) and (shares := f"{match['side'] or ''}failed_share") in frame:
+            latencies[name] = frame[name].mask(frame[name].isna() & (frame[shares] > 0), math.inf)
+    return frame.assign(**latencies)
 
 
 def bound_columns(column: str) -> tuple[str, str]:
@@ -81,13 +103,13 @@ def bound_columns(column: str) -> tuple[str, str]:
 
 def split_intervals(frame: pd.DataFrame) -> tuple[pd.DataFrame, dict[str, list[str]]]:
     """Returns the frame without the bounds of its quantiles, and for each quantile a text for each row, such as
-    " [4.9, 6]". The text is empty without an interval, and has "-" for a bound among the failures."""
+    " [4.9, 6]". The text is empty without an interval, and has "failed" for a bound among the failures."""
     texts = {}
     for name in frame.columns:
         if {*(bounds := bound_columns(str(name)))} <= {*frame}:
             pairs = frame[list(bounds)].astype("float64").to_numpy().tolist()
             texts[name] = [
-                "" if math.isnan(low) else f" [{number(low)}, {'-' if math.isnan(high) else number(high)}]"
+                "" if math.isnan(low) else f" [{number(low)}, {FAILED if math.isnan(high) else number(high)}]"
                 for low, high in pairs
             ]
     return frame.drop(columns=[bound for name in texts for bound in bound_columns(name)]), texts
@@ -102,7 +124,7 @@ def in_seconds(frame: pd.DataFrame) -> pd.DataFrame:
 def table(frame: pd.DataFrame) -> str:
     """Returns the frame as text for a terminal, with "-" for what is missing. The evidence of warnings follows."""
     shown = in_seconds(without_unused_warnings(frame)).drop(columns="evidence", errors="ignore")
-    shown, intervals = split_intervals(shown)
+    shown, intervals = split_intervals(with_infinite_failures(shown))
     floats = [name for name in shown.columns if shown[name].dtype.kind == "f"]
     texts = {name: [measure(name, value) for value in shown[name].fillna(0)] for name in floats}
     texts |= {name: list(map(str.__add__, texts[name], intervals[name], strict=True)) for name in intervals}

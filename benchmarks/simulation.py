@@ -108,7 +108,7 @@ def _measure(options: Sequence[str], say: Callable[[str], object]) -> Turn:
 def _steps(runs: Path) -> str:
     """Returns a sweep's rows as JSON, with puts and gets together, and with the range of several seeds."""
     tables = [
-        analysis.summary(analysis.load_run(meta.parent), "fault", include_failed="as_slowest")
+        analysis.summary(analysis.load_run(meta.parent), "fault")
         .rename(columns={"drop_request": "drop"})
         .filter(["drop", "count", "failed_share", "p50_ms", "p90_ms", "p99_ms", "max_ms", "evidence"])
         for meta in runs.rglob("meta.json")

@@ -68,6 +68,7 @@ from raft_actors.analysis.stats.replication import elections, rpc_latency, snaps
 from raft_actors.analysis.stats.summary import BOUNDS, QUANTILES, summary
 from raft_actors.analysis.wording import (
     OTHER_PROGRAMS,
+    RANKED_NOTE,
     THESE_RUNS_NOTE,
     actor_name,
     as_called,
@@ -88,19 +89,16 @@ TIMELINES_MAX: Final = 3
 OPERATIONS_NOTE: Final = (
     "An operation is one request, so a wait for a lock has several; “Spans” has its whole time. "
     "failed_share: operations without an answer. rate: ok operations per second of active_s, the time in which such "
-    "operations ran. Latencies are of ok operations. A quantile with too few samples is left out: p99 needs 100."
+    f"operations ran. {RANKED_NOTE}"
 )
 SPANS_NOTE: Final = (
     "A span is a call that waits or needs several operations, or a block of store.span. failed_share: spans that "
-    "raised an error or never ended. Latencies are of the others."
-)
-RANKED_NOTE: Final = (
-    "A failure ranks as slower than every answer. A quantile has no number if it is among the failures, or has too few "
-    "samples."
+    f"raised an error or never ended. {RANKED_NOTE}"
 )
 BY_FAULT_NOTE: Final = (
     f"An operation counts where it was due or invoked, or with a fault that began in its first half. {RANKED_NOTE}"
 )
+RPCS_NOTE: Final = "The latencies are of the answered calls. A lost call is repeated, and counts in its operation."
 SNAPSHOTS_NOTE: Final = "taken: from the member's own state. installed: transferred from another member."
 COLLECTIONS_NOTE: Final = (
     "The last counts of the run. live: entities in memory. sleeping: entities only in the store. overdue: messages "
@@ -251,7 +249,7 @@ def _by_op(run: Run, rows: pd.DataFrame) -> pd.DataFrame:
 
 
 def _by_fault(run: Run, title: str) -> str:
-    by_fault = summary(run, "fault", include_failed="as_slowest")
+    by_fault = summary(run, "fault")
     columns = ["fault", "count", "failed_share", "rate", *QUANTILES, *BOUNDS, *WARNING]
     return table(title, by_fault[columns], BY_FAULT_NOTE)
 
@@ -318,7 +316,7 @@ def _store(run: Run, timeline: str) -> Iterator[str]:
             yield picture("The first recorded election after a fault", plot_messages(run).figure)
         yield picture("How far members were behind", plot_lag(run).figure) if len(run.samples) else ""
     yield picture("What members used", resources(run)) if len(run.samples) else ""
-    yield table("Calls between processes", rpc_latency(run.rpcs))
+    yield table("Calls between processes", rpc_latency(run.rpcs), RPCS_NOTE)
 
 
 def _collections(run: Run) -> Iterator[str]:

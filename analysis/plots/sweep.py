@@ -5,6 +5,7 @@ Steps that differ in more than that parameter, as in the slowed member, belong t
 
 from __future__ import annotations
 
+import math
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -36,8 +37,8 @@ from raft_actors.analysis.stats.faults import (
     fault_sets,
 )
 from raft_actors.analysis.stats.seeds import SEED
-from raft_actors.analysis.stats.summary import QUANTILES, TAG_PREFIX, grouped_ops, summary
-from raft_actors.analysis.wording import bound_columns, counted, kinds_of, number, percent
+from raft_actors.analysis.stats.summary import TAG_PREFIX, grouped_ops, summary
+from raft_actors.analysis.wording import bound_columns, counted, kinds_of, number, percent, with_infinite_failures
 from raft_actors.common.checks import checked
 from raft_actors.errors import ConfigError
 
@@ -70,10 +71,10 @@ FAILURES_HEIGHT: Final = 0.2
 def plot_sweep(run: Run | pd.DataFrame, parameter: str | None = None, *, ax: Axes | None = None) -> Axes:
     """Plots p50, p90 and p99 of the latency, and the share of failures, against a parameter of the faults or steps.
 
-    The numbers are those of `summary(run, by="fault", include_failed="as_slowest")`. So a failure ranks as slower than
-    every answer, and a quantile among the failures has an arrow at the top instead of a point. A band is the 95 %
-    confidence interval, and has a gap where the data give none. The time without the fault is drawn at 0. If a whole
-    run is passed, a step with a `warning` is shaded, and its evidence is written below.
+    The numbers are those of `summary(run, by="fault")`. So a failure ranks as slower than every answer, and a quantile
+    among the failures has an arrow at the top instead of a point. A band is the 95 % confidence interval, and has a gap
+    where the data give none. The time without the fault is drawn at 0. If a whole run is passed, a step with a
+    `warning` is shaded, and its evidence is written below.
 
     Steps are comparable only with the same target and under the same other faults. Each series of comparable steps gets
     its own colour. The title counts the operations that are in no series.
@@ -156,13 +157,13 @@ class _SummarisedRun(NamedTuple):
 def _summarised_runs(source: Run | pd.DataFrame) -> Iterator[_SummarisedRun]:
     if isinstance(source, Run):
         run = replace(source, ops=source.ops.drop(columns="fault", errors="ignore"))  # a user may have renamed faults
-        table = summary(run, "fault", include_failed="as_slowest").assign(run=0)
+        table = summary(run, "fault").assign(run=0)
         yield _SummarisedRun({}, fault_sets(run), table, run.ops.filter(POOLED))
         return
     ops = frame_of(source, "ops", "fault")
     for position, (label, rows) in enumerate(ops.groupby("run") if "run" in ops else [(None, ops)]):
         keys = {name: rows[name].iloc[0] for name in key_columns(ops)}
-        table = summary(rows, "fault", include_failed="as_slowest").assign(run=position, warning=None, evidence=None)
+        table = summary(rows, "fault").assign(run=position, warning=None, evidence=None)
         yield _SummarisedRun(keys, attached_sets(rows, label), table, rows.filter(POOLED))
 
 
@@ -282,7 +283,7 @@ def _ops_of(runs: Sequence[_SummarisedRun], steps: pd.DataFrame, parameter: str)
 
 def _pooled(runs: Sequence[_SummarisedRun], steps: pd.DataFrame, parameter: str) -> pd.DataFrame:
     """Returns a step for each value of the parameter, of the operations of all seeds."""
-    table = summary(_ops_of(runs, steps, parameter), "value", include_failed="as_slowest")
+    table = summary(_ops_of(runs, steps, parameter), "value")
     shares = steps.filter(list(DROPPED)).groupby(steps[parameter].to_numpy()).first().reset_index(drop=True)
     return table.assign(**{**shares, parameter: table["value"]}, warning=None)
 
@@ -375,7 +376,7 @@ def _draw_latencies(axes: Axes, series: Mapping[str, pd.DataFrame], parameter: s
             bands.append((steps, column, colour))
             if is_alone and len(steps) <= LABELLED_STEPS_MAX:
                 _write_numbers(axes, steps[[parameter, column]].dropna(), colour, position)
-            among_failures = values[steps[column].isna() & (steps["failed_share"] > 1 - QUANTILES[column])]
+            among_failures = values[with_infinite_failures(steps)[column] == math.inf]
             if len(among_failures):
                 heights, at_the_top = [0.9 + 0.04 * position] * len(among_failures), axes.get_xaxis_transform()
                 axes.scatter(among_failures, heights, marker=ARROW, s=70, color=colour, transform=at_the_top)

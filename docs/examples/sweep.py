@@ -39,7 +39,7 @@ def main(seconds: float = 15) -> None:
     finally:
         kv.shutdown("sweep", delete_data=True)
     run = analysis.load_run(max(Path("runs").glob("*sweep*")))
-    table = analysis.summary(run, by="fault", include_failed="as_slowest")
+    table = analysis.summary(run, by="fault")
     print(table[["drop_request", "count", "failed_share", "p50_ms", "p90_ms", "p99_ms"]])
     analysis.plot_sweep(run).figure.savefig("sweep.png")
 

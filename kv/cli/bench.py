@@ -20,7 +20,7 @@ from click.core import ParameterSource
 
 from raft_actors import kv
 from raft_actors.analysis.stats.ranks import quantile
-from raft_actors.analysis.wording import OTHER_PROGRAMS, duration
+from raft_actors.analysis.wording import FAILED, OTHER_PROGRAMS, duration
 from raft_actors.common.checks import number
 from raft_actors.common.command_line import FOLDER, LocalPath, Seconds
 from raft_actors.config import MEMBERS_MAX, RaftConfig
@@ -235,7 +235,7 @@ def bench(
     The command sends puts and linearizable gets to the running store, so other clients may slow down while it runs. It
     writes only keys under raft-kv-bench/, and deletes them afterwards. With --rate or --replay, latency is measured
     from the time at which an operation was scheduled. A failure ranks as slower than every answer, so a percentile
-    among the failures has no number.
+    among the failures shows "failed", or null in JSON and YAML.
 
     With --drop, --delay, --kill-leader, --chaos or several rates, the command runs an experiment on a store of its own,
     and writes a report. Several lists give a step for each combination. An experiment needs no Ray cluster, and uses
@@ -419,7 +419,7 @@ def _measure(
                 _delete_keys(common, store, prefix)
     finally:
         if rows:
-            common.show(rows, COLUMNS)
+            common.show(list(map(_naming_failures, rows)) if common.format == "table" else rows, COLUMNS)
 
 
 def _delete_keys(common: Common, store: kv.Client, prefix: str) -> None:
@@ -433,7 +433,7 @@ def _delete_keys(common: Common, store: kv.Client, prefix: str) -> None:
 
 
 def _rows(name: str, measured: Mapping[str, Measured]) -> Iterator[dict[str, Any]]:
-    """Yields the numbers that `analysis.summary` gives with failures as slowest. That function would need pandas."""
+    """Yields the numbers that `analysis.summary` gives. That function would need pandas."""
     for operation, of_kind in sorted(measured.items()):
         ordered, active_s = sorted(of_kind.latencies_ms), of_kind.ended_s - of_kind.began_s
         failed = ordered.count(math.inf)
@@ -448,6 +448,11 @@ def _rows(name: str, measured: Mapping[str, Measured]) -> Iterator[dict[str, Any
             "failed": failed,
             "failed_share": round(failed / len(ordered), 6),
         }
+
+
+def _naming_failures(row: dict[str, Any]) -> dict[str, Any]:
+    """Returns the row for a table, by the rule of `wording.with_infinite_failures`."""
+    return row | {column: FAILED for column in QUANTILES if row[column] is None and row["failed"]}
 
 
 def _rounded(value: float | None, digits: int | None) -> float | None:

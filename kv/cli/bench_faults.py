@@ -237,7 +237,7 @@ class Sweep:
         notes = [NOTES[name] for name in self.swept]
         notes.append("Latency counts from the time at which an operation was due.")
         notes.append("In brackets: the 95 % confidence interval, where the data give one.")
-        notes.append('A failure ranks as slower than every answer. "-": among the failures, or too few operations.')
+        notes.append(wording.RANKED_NOTE)
         return "\n".join(notes)
 
     def results(self, run: analysis.Run) -> Results:
@@ -245,7 +245,7 @@ class Sweep:
 
     def table(self, ops: Any, by: Sequence[str] = ()) -> Any:
         """Returns a row for each step and kind of operation. `ops` is a run, or several from `concat`."""
-        table = analysis.summary(ops, [*by, "fault", "op"], include_failed="as_slowest")
+        table = analysis.summary(ops, [*by, "fault", "op"])
         table = table.rename(columns={"rate": "per_s"} | {column: name for name, column in PARAMETERS.items()})
         swept = [name for name in self.swept if name in table]  # Ctrl-C may have come before the first step
         answered = ["per_s"] if "rate" in swept else []

@@ -351,7 +351,7 @@ def describe_run(path: str, report: Path) -> tuple[list[str], bool]:
         analysis.write_report(run, verdict, report)
     except ImportError as missing:
         return [f"{missing} Then run: {shell_words('raft-analysis', 'report', path)}"], True
-    latencies = analysis.summary(run, "fault", include_failed=True)
+    latencies = analysis.summary(run, "fault")
     lines = ["", "Latency for each fault", wording.table(latencies[list(LATENCY_COLUMNS)])]
     lines += _disturbance_lines(run, latencies.dropna(subset="warning")["fault"].tolist())
     lines += ["", "The tail (the slowest 1 %): its mean latency, and what that was made of", *_tail_lines(run)]

@@ -66,8 +66,8 @@ class TestSummary:
         document = parse(result.stdout)
         assert document["meta"]["cluster_size"] == 3
         get, put = document["summary"]
-        assert (put["op"], put["count"], put["ok"], put["unknown"], put["max_ms"]) == ("put", 3, 2, 1, 10.0)
-        assert put["p99_ms"] is None, "two are too few to tell"
+        assert (put["op"], put["count"], put["ok"], put["unknown"], put["max_ms"]) == ("put", 3, 2, 1, None)
+        assert put["p50_ms"] == 10.0
         assert get["op"] == "get"
         [gap] = document["gaps"]
         assert (gap["term"], gap["leader_before"], gap["leader_after"], gap["gap_ms"]) == (4, 1, 2, 210.0)
@@ -78,17 +78,9 @@ class TestSummary:
         rows = json.loads(invoke(run_path, "--by", "client", "--by", "status", "--format", "json").stdout)["summary"]
         assert [(row["client"], row["status"], row["count"]) for row in rows] == [("c1", "ok", 3), ("c1", "unknown", 1)]
 
-    @pytest.mark.long
-    def test_include_failed_also_times_failed_operations(self, run_path: Path) -> None:
-        with RunWriter(run_path.parent / "slow", FACTS) as writer:
-            for number, status in enumerate(["ok", "unknown"]):
-                row = {"op_id": number, "client": "c", "op": "put", "status": status, "t_invoke": 0}
-                writer.record("ops", row | {"t_return": (10 + 990 * number) * MS})
-        slowest = [
-            json.loads(invoke(run_path.parent / "slow", "--format", "json", *words).stdout)["summary"][0]["max_ms"]
-            for words in ([], ["--include-failed"])
-        ]
-        assert slowest == [10, 1000]
+    def test_the_table_names_a_latency_among_the_failures(self, run_path: Path) -> None:
+        rows = [line.split() for line in invoke(run_path, "--by", "client").stdout.splitlines()]
+        assert next(row for row in rows if row[:1] == ["c1"])[-5:] == ["failed"] * 5
 
     def test_what_is_missing_from_the_run_is_said_on_stderr_only(self, run_path: Path) -> None:
         with (run_path / "ops.jsonl").open("ab") as spool:

@@ -30,7 +30,7 @@ def scattered(count: int, seed: int = 0) -> Any:
 
 
 def bounds(ops: pd.DataFrame, quantile: str) -> list[float]:
-    row = analysis.summary(ops, include_failed="as_slowest").iloc[0]
+    row = analysis.summary(ops).iloc[0]
     return [row[f"{quantile}_low_ms"], row[f"{quantile}_high_ms"]]
 
 
@@ -65,7 +65,7 @@ def test_there_is_no_interval_where_the_data_cannot_bound_the_percentile(ops: pd
 def test_an_upper_bound_among_the_failures_has_no_number_and_allows_no_verdict() -> None:
     ops = frame(np.where(np.arange(1000) % 11, scattered(1000), math.inf))
     assert np.isnan(bounds(ops, "p90")).tolist() == [False, True]
-    assert ", -]" in wording.table(analysis.summary(ops, include_failed="as_slowest"))
+    assert ", failed]" in wording.table(analysis.summary(ops))
     row = analysis.compare(ops, ops, quantiles=[0.9]).iloc[0]
     assert (row["verdict"], math.isnan(row["high"])) == ("cannot tell", True)
 

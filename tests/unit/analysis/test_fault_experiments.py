@@ -77,12 +77,11 @@ class TestFailures:
             analysis.compare(run, run, by="server")
         assert len(analysis.compare(*[run.ops.dropna(subset="server")] * 2, by="server")) == 2
 
-    def test_a_rejection_is_an_answer_and_summary_keeps_its_defaults(self) -> None:
+    def test_a_rejection_is_an_answer_with_its_own_latency(self) -> None:
         rejected = [op(2, 7, "not_done") | {"term": 1, "server": 0}, op(3, 9, "not_done", "get") | {"server": 0}]
         run = run_of([op(1, 5), *rejected, op(4, 1, "not_done")])
-        assert analysis.summary(run, "client")[["failed_share", "max_ms"]].iloc[0].tolist() == [0.25, 5]
-        ranked = analysis.summary(run, "client", include_failed="as_slowest")[["p50_ms", "max_ms", "mean_ms"]]
-        assert ranked.fillna(-1).iloc[0].tolist() == [7, -1, -1]
+        ranked = analysis.summary(run, "client")[["failed_share", "p50_ms", "max_ms", "mean_ms"]]
+        assert ranked.fillna(-1).iloc[0].tolist() == [0.25, 7, -1, -1]
 
     def test_a_run_without_an_end_cannot_rule_out_a_last_outage(self) -> None:
         run = run_of(steady(0, 1))
@@ -333,7 +332,7 @@ def test_the_analysis_finds_the_true_gaps_failures_and_percentiles(steps: list[S
         now_ms = end_ms + max(2000, gap_ms)
     Random(1).shuffle(ops)
     run = run_of(ops, now_ms / 1000, faults=faults)
-    costs, table = analysis.unavailability(run), analysis.summary(run, "fault", include_failed="as_slowest")
+    costs, table = analysis.unavailability(run), analysis.summary(run, "fault")
     found = costs[["gap_ms", "n_not_done"]].join(table[["failed_share", "p50_ms", "p90_ms", "max_ms"]])
     np.testing.assert_allclose(found.astype(float).fillna(math.inf), truth)
     compared = analysis.compare(run, run, by="fault", quantiles=[0.9])

@@ -54,20 +54,19 @@ class TestSummary:
         assert pd.isna(scan["p50_ms"])
         assert scan["max_ms"] == 1
 
-    def test_failed_operations_are_counted_but_not_timed(self) -> None:
+    def test_failed_operations_are_counted(self) -> None:
         rows = [op(1, latency_ms=10), op(2, status="not_done", latency_ms=500), op(3, status="unknown", latency_ms=900)]
         row = only_row(summary(frame_from_rows("ops", [*rows, op(4, status="unknown", latency_ms=None)])))
         assert (row["count"], row["ok"], row["not_done"], row["unknown"]) == (4, 1, 1, 2)
-        assert row["max_ms"] == 10.0
 
-    @pytest.mark.long
-    def test_failed_operations_are_timed_on_request(self) -> None:
+    def test_a_failure_ranks_as_slower_than_every_answer_unless_it_is_filtered_out(self) -> None:
         rows = [op(n, latency_ms=1) for n in range(950)] + [op(n, status="unknown", latency_ms=900) for n in range(50)]
         ops = frame_from_rows("ops", [*rows, op(1, status="unknown", latency_ms=None)])
-        row = only_row(summary(ops, include_failed=True))
-        assert (row["p95_ms"], row["p99_ms"], row["p99.9_ms"], row["mean_ms"]) == (1, 900, 900, 45.95)
         row = only_row(summary(ops))
-        assert (row["p95_ms"], row["p99_ms"], row["mean_ms"], row["count"]) == (1, 1, 1, 1001)
+        assert (row["p90_ms"], row["count"]) == (1, 1001)
+        assert all(pd.isna(row[name]) for name in ("p95_ms", "p99_ms", "max_ms", "mean_ms"))
+        row = only_row(summary(ops.query("status == 'ok'")))
+        assert (row["p95_ms"], row["p99_ms"], row["mean_ms"], row["count"]) == (1, 1, 1, 950)
         assert pd.isna(row["p99.9_ms"]), "p99.9 needs a thousand operations"
 
     def test_rate_is_acknowledged_operations_from_first_invocation_to_last_answer(self) -> None:

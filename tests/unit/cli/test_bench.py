@@ -6,6 +6,7 @@ A *closed loop* keeps a fixed number of operations in flight. An *open loop* sta
 from __future__ import annotations
 
 import json
+import math
 import threading
 import time
 from collections.abc import Iterator
@@ -237,9 +238,18 @@ def test_bench_and_the_analysis_agree_on_rates_and_percentiles(
     monkeypatch.setattr(bench_load, "time", clock)
     (row,) = _rows("load", play(Mock(submit_put=put), at_once(300), 1, seconds=60))
     assert (row["per_s"], row["p50_ms"], row["p99_ms"], row["max_ms"]) == (per_s, p50_ms, p99_ms, None)
-    table = analysis.summary(run_of(ops), "fault", include_failed="as_slowest").rename(columns={"rate": "per_s"})
+    table = analysis.summary(run_of(ops), "fault").rename(columns={"rate": "per_s"})
     (same,) = json.loads(table.round({"per_s": 0}).to_json(orient="records", double_precision=6))
     assert row.items() - same.items() == {("load", "load"), ("operation", "put"), ("failed", len(failures_s))}
+
+
+def test_the_table_of_bench_tells_failures_from_too_few_operations(monkeypatch: pytest.MonkeyPatch) -> None:
+    measured = {"get": [1.0] * 4, "put": [1.0] * 3 + [math.inf]}
+    results = {name: Mock(latencies_ms=ms, began_s=0, ended_s=1) for name, ms in measured.items()}
+    monkeypatch.setattr(Common, "store", lambda _: nullcontext(Store()))
+    monkeypatch.setattr("raft_actors.kv.cli.bench.play", lambda *_: results)
+    lines = CliRunner().invoke(cli, ["bench", "--workload", "put", "--outstanding", "1"]).stdout.splitlines()
+    assert [line.split()[-5:-2] for line in lines[-2:]] == [["1.0", "-", "1.0"], ["1.0", "failed", "failed"]]
 
 
 def test_bench_measures_puts_and_gets_and_leaves_no_key(monkeypatch: pytest.MonkeyPatch) -> None:

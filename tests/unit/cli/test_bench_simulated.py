@@ -71,7 +71,7 @@ def test_seeds_are_pooled_and_each_run_names_the_command_that_repeats_it(tmp_pat
     result = bench(words, tmp_path / "runs")
     runs = [analysis.load_run(path) for path in sorted(tmp_path.glob("runs/*/seed-*"))]
     assert [run.meta["seed"] for run in runs] == [4, 5]
-    pooled = analysis.summary(analysis.concat(dict(enumerate(runs))), ["fault", "op"], include_failed="as_slowest")
+    pooled = analysis.summary(analysis.concat(dict(enumerate(runs))), ["fault", "op"])
     printed = pd.DataFrame(json.loads(result.stdout))
     assert list(zip(printed["drop"], printed["op"], strict=True)) == [*product((0, 0.2), ("get", "put"))]
     for name in ("count", "p50_low_ms", "p50_ms", "p50_high_ms"):

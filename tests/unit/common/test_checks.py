@@ -87,7 +87,6 @@ class TestValidArguments:
             kv.ArchiveConfig(retain_s=np.timedelta64(60, "ns"))
 
     def test_what_a_signature_names_stays_valid(self) -> None:
-        analysis.summary(analysis.frame_from_rows("ops", []), include_failed="as_slowest")
         kv.durable(across_jobs=None, migrate=None, key="ledger", timeout_s=None)
 
     def test_a_wait_takes_0_and_no_limit(self, kv_store: kv.Client) -> None:

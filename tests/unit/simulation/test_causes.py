@@ -166,7 +166,7 @@ def test_an_operation_without_a_latency_has_no_parts() -> None:
 )
 def test_the_median_of_the_breakdown_is_the_p50_of_the_table(ops: list[dict[str, Any]]) -> None:
     run = run_of(ops, 100)
-    p50_ms = analysis.summary(run, "op", include_failed="as_slowest")["p50_ms"][0]
+    p50_ms = analysis.summary(run, "op")["p50_ms"][0]
     assert breakdown(run, "op")["latency_ms"][0] == pytest.approx(p50_ms, rel=0.1)
 
 

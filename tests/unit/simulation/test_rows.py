@@ -127,7 +127,7 @@ class TestTheEndOfTheProgram:
         analysis.close_run(sim.run.path)
         for run in (sim.run, analysis.load_run(sim.run.path, ops=[])):
             assert (run.ops["status"] != "ok").sum() == 4
-            (row,) = analysis.summary(run, include_failed="as_slowest").to_dict("records")
+            (row,) = analysis.summary(run).to_dict("records")
             assert (row["failed_share"], row["max_ms"] < 50) == (0, True)
         assert analysis.percentiles(sim.run)["failed_share"].max() == 0
         assert analysis.compare(sim.run, sim.run)["one_failed_share"].max() == 0
