@@ -27,6 +27,7 @@ from __future__ import annotations
 import ast
 import functools
 import inspect
+import itertools
 import math
 import os
 import re
@@ -112,13 +113,21 @@ def number(expected: str, is_in_range: Callable[[float], bool], error: type[Raft
     return check
 
 
+def bounded[T](name: str, values: Iterable[T], length_max: int = 10_000) -> tuple[T, ...]:
+    """Returns the values of a caller's iterable, which may be endless. Raises `ConfigError` if there are too many."""
+    first = tuple(itertools.islice(values, length_max + 1))
+    if len(first) > length_max:
+        raise ConfigError(f"{name} has more than {length_max:,} elements: pass fewer")
+    return first
+
+
 def each(check: Check) -> Check:
     """Returns the check of a sequence whose elements must pass `check`."""
 
     def check_each(name: str, values: object) -> tuple[Any, ...]:
         if isinstance(values, str) or not isinstance(values, Iterable):
             raise ConfigError(rejection(name, values, "a list or a tuple"))
-        return tuple(check(f"{name}[{at}]", value) for at, value in enumerate(values))
+        return tuple(check(f"{name}[{at}]", value) for at, value in enumerate(bounded(name, values)))
 
     return check_each
 

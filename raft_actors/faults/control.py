@@ -96,7 +96,7 @@ class Faults(RuleBuilder[str | None], Closing):
     Name a member by its number, its server as `"s0"`, a client by its label (`kv.connect(..., label="c1")`). These
     faults are inherited from `RuleBuilder`: partition, isolate, cut, drop, delay, reorder, duplicate, network,
     slow_disk, unreliable, long_reordering, long_delays. They return the fault's id, for `remove`. They combine: only a
-    fault of the same kind and scope replaces another.
+    fault of the same kind and scope replaces another. A member's faults end when it is removed or replaced.
 
     A call that begins a fault also takes "leader" and "follower". Each means the one member that `pick` finds at that
     moment. If there is none, the call raises `FaultFailed`. The fault's row has that member's number and its role, and
@@ -482,8 +482,10 @@ class Faults(RuleBuilder[str | None], Closing):
         A list of `play` is judged as a whole. It fails if it names a member or a label that never existed, if none of
         its faults has begun, or if different entries hide one for its whole length. Otherwise a vacant role, an idle
         client or a drop that hit nothing is no error.
+
+        A `network` fails if a member had no row in its matrix, or if a pair names a member that never existed.
         """
-        ineffective, flaws = self._ask("ineffective"), self._ask("flaws_of_lists")
+        ineffective, flaws = self._ask("ineffective"), self._ask("flaws")
         if ineffective:
             listed = "; ".join(f"{row['fault_id']} {row['kind']} {row['target']}" for row in ineffective)
             flaws.append(

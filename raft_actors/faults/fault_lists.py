@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
-from raft_actors.common.checks import DURATION, MILLISECONDS, checked
+from raft_actors.common.checks import DURATION, MILLISECONDS, bounded, checked
 from raft_actors.errors import ConfigError, FaultFailed
 from raft_actors.faults.fault_log import FAULTS_MAX
 from raft_actors.faults.model.plan import RuleBuilder
@@ -163,7 +163,7 @@ def read_list(entries: Iterable[Sequence[Any]], *, has_tasks: bool = False) -> l
     if isinstance(entries, str | Mapping) or not isinstance(entries, Iterable):
         raise ConfigError(f"faults must be a list: write [{EXAMPLE}]")
     faults = []
-    for position, entry in enumerate(entries):
+    for position, entry in enumerate(bounded("faults", entries, WAITING_MAX)):
         try:
             faults.append(_read_entry(entry, has_tasks))
         except (TypeError, ValueError, FaultFailed) as invalid:

@@ -48,6 +48,7 @@ from raft_actors.faults.model.rules import (
     without_member,
 )
 from raft_actors.faults.model.transit import Report
+from raft_actors.faults.roster import Roster
 
 LOG: Final = logging.getLogger("raft_actors.faults")
 CALLS_ENOUGH: Final = 200
@@ -227,6 +228,7 @@ class FaultLog:
         self._suspended: list[tuple[Rule, Fault]] = []
         """The suspended rules, each with its original fault. The newest fault comes last."""
         self.totals = Totals()
+        self.roster = Roster()
         self._evidence: dict[str, _Evidence] = {}
         """By rule id, for the rules that ask for something."""
         self._senders: set[Node] = set()
@@ -308,6 +310,7 @@ class FaultLog:
         def remaining(rules: Iterable[Rule]) -> tuple[Rule, ...]:
             return tuple(rest for rule in rules if (rest := without_member(rule, member)))
 
+        self.roster.members.discard(member)
         plan.set_rules(remaining(plan.rules))
         self._suspended = [(rest, fault) for rule, fault in self._suspended for rest in remaining([rule])]
         for fault in [each for each in self._open.values() if remaining(each.rules) != each.rules]:
@@ -378,6 +381,7 @@ class FaultLog:
         fault = self.begin(kind, _target_of(rules[0]), params, now_ns, continues=continues)
         fault.rules = tuple(rules)
         self._open[fault.fault_id] = fault
+        self.roster.note_in_force(rules)
         for rule in rules:
             if rule.chance:
                 self._evidence.setdefault(rule.rule_id, _Evidence(rule.chance, fault)).fault = fault

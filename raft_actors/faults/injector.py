@@ -10,7 +10,8 @@ For example, a user calls `drop(request=0.05)` on a `Faults` handle (control.py)
 4. No message passes through this actor. The calling process draws for each request (`Plan.outcome` in model/plan.py),
    and does not send one in twenty (model/wire.py). To the caller, such a request looks like one that was lost.
 
-Kills, pauses and disk faults go through `do` to process_faults.py.
+Kills, pauses and disk faults go through `do` to process_faults.py. A fault belongs to the machine that it has hit, so
+it ends when the keeper retires that member, and never reaches the next member with that number.
 
 A process is *awake* while it keeps polling; otherwise it is dead or paused (subscribers.py). A restarted process gets
 its orders before it sends its first message. A resumed process gets them late, so `resume` waits for that.
@@ -42,7 +43,7 @@ from raft_actors.faults.fault_lists import ListedFault, PlayedList, PlayedLists,
 from raft_actors.faults.fault_log import Fault, FaultLog, kept_rules, playing
 from raft_actors.faults.fault_rows import FaultRows
 from raft_actors.faults.model.plan import Plan
-from raft_actors.faults.model.rules import Node, Rule, member_of_node, nodes_of
+from raft_actors.faults.model.rules import Node, Rule, machines_of, member_of_node
 from raft_actors.faults.model.transit import HeldCall, Orders, Report
 from raft_actors.faults.process_faults import ASK_S, ProcessFaults
 from raft_actors.faults.subscribers import TICK_S, Subscribers
@@ -133,16 +134,17 @@ class FaultInjector:
         """Raises `FaultFailed` for rules that no message can meet."""
         for rule in rules:
             check_scope(rule)
-            await self._check_nodes(*nodes_of(rule))
+            await self._check_nodes(*machines_of(rule))
+        self._fault_log.roster.require_rows(rules)
 
     async def _check_nodes(self, *nodes: Node) -> None:
         for node in dict.fromkeys(nodes):
             if not await self._may_exist(node):
-                raise unknown_node(node, self._group, self._subscribers.members)
+                raise unknown_node(node, self._group, self._fault_log.roster.members)
 
     async def _may_exist(self, node: Node) -> bool:
         """Whether the node is known, or belongs to a member that has not subscribed yet."""
-        if is_known(node, self._subscribers.members):
+        if is_known(node, self._fault_log.roster.members):
             return True
         return await asyncio.to_thread(find_actor, peer_name(self._group, MemberId(member_number(node)))) is not None
 
@@ -213,6 +215,17 @@ class FaultInjector:
         return await find_roles(
             questions, self._plan.rules, roles, {*map(member_of_node, nodes)}, finite_s(limit_s(timeout_s))
         )
+
+    async def retire(self, member: int) -> None:
+        """Ends the faults of a member's machine. The keeper calls this once the member is removed and its actors have
+        ended, and again before it creates the next member with that number.
+
+        Args:
+            member: The member's number.
+        """
+        self._subscribers.forget_member(member)
+        self._fault_log.forget_member(self._plan, member, now_ns())
+        await asyncio.gather(self._distribute_rules(), self.do("retire", member))
 
     # -- lists of faults -----------------------------------------------------------------------------------------------
 
@@ -350,6 +363,8 @@ class FaultInjector:
         if not self._tasks:
             self._tasks = [asyncio.create_task(each) for each in (self._tick_for_ever(), self._write_for_ever())]
         self._fault_log.take(report)
+        if isinstance(report.node, int) and not report.version:  # any later poll may come from a retired member
+            self._fault_log.roster.add(report.node, self._plan.rules)
         subscriber = self._subscribers.record(report)
         if report.version == self._version:
             with contextlib.suppress(TimeoutError):
@@ -413,14 +428,14 @@ class FaultInjector:
         await self._distribute_rules()
         return [fault.row() for fault in self._fault_log.ineffective()]
 
-    async def flaws_of_lists(self) -> list[str]:
-        """Returns the reasons why played lists prove nothing, one sentence each."""
+    async def flaws(self) -> list[str]:
+        """Returns the reasons why played lists or networks prove nothing, one sentence each."""
         if self._beginning:
             await asyncio.wait(self._beginning)
         deadline_s = monotonic() + SUBSCRIBE_S
         while (unknown := await self._never_seen(self._lists.nodes())) and monotonic() < deadline_s:
             await asyncio.sleep(TICK_S)
-        return self._lists.flaws(unknown)
+        return self._lists.flaws(unknown) + self._fault_log.roster.flaws()
 
     async def _never_seen(self, nodes: set[Node]) -> list[Node]:
         unseen = nodes - self._fault_log.totals.nodes()

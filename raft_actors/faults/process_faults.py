@@ -57,7 +57,7 @@ POLL_S: Final = 0.1
 DISK_CHECK_TIMEOUT_S: Final = 1.0
 """Seconds that an agent may take to report whether a process exists. Other faults wait meanwhile."""
 ACTIONS: Final = frozenset(
-    {"kill", "remove_actor", "restart", "last", "end_fault", "end_played", "wipe", "damage", "kill_node"}
+    {"kill", "remove_actor", "restart", "last", "end_fault", "end_played", "wipe", "damage", "kill_node", "retire"}
 )
 AGENT_METHODS: Final = {
     "pause": "stop",
@@ -208,6 +208,16 @@ class ProcessFaults:
             fault.took_effect, fault.ended_ns = await _is_lost(_node_id_of(processes)), now_ns()
             if not fault.took_effect:
                 raise
+
+    async def retire(self, member: int) -> None:
+        """Ends the faults of a removed member's processes, and unlocks its directory for the keeper to rename."""
+        names = process_names(member, None)
+        for subject in ("run", "disk"):
+            with contextlib.suppress(FaultFailed):  # the agent may have died with its node
+                await self._end(subject, names)
+        self._lasting.note_killed(names, now_ns())
+        if member in self._lasting.down:
+            await self.restart(member)
 
     def _note_killed(self, processes: Mapping[Node, _Process]) -> None:
         """Reports these processes as killed and ends their "run" and "disk" faults."""

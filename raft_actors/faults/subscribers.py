@@ -51,8 +51,6 @@ class Subscribers:
         self._by_process: dict[str, Subscriber] = {}
         self._tick = 0
         self._streams: Counter[Node | None] = Counter()
-        self.members: set[int] = set()
-        """Members that have ever subscribed."""
 
     def tick(self) -> None:
         """Advances time by `TICK_S` and forgets the subscribers that have been silent too long."""
@@ -65,8 +63,6 @@ class Subscribers:
 
     def record(self, report: Report) -> Subscriber:
         """Records a report. A new process replaces those of the same node that have stopped polling."""
-        if isinstance(report.node, int):
-            self.members.add(report.node)
         subscriber = self._by_process.get(report.process)
         if subscriber is None:
             for process, other in list(self._by_process.items()):
@@ -99,6 +95,9 @@ class Subscribers:
         for process, subscriber in list(self._by_process.items()):
             if (subscriber.report.node_id, subscriber.report.pid) == (node_id, pid):
                 del self._by_process[process]
+
+    def forget_member(self, member: int) -> None:
+        self._by_process = {process: each for process, each in self._by_process.items() if each.report.node != member}
 
     def of(self, process: str) -> Subscriber | None:
         """Returns this process's subscriber, or None."""

@@ -25,7 +25,7 @@ from raft_actors.faults.fault_lists import ListedFault, PlayedList, PlayedLists,
 from raft_actors.faults.fault_log import Fault, FaultLog, kept_rules, playing
 from raft_actors.faults.lasting import ActiveFault, LastingFaults, lasting_params
 from raft_actors.faults.model.plan import Plan
-from raft_actors.faults.model.rules import Node, Rule, member_of_node, nodes_of, role_params
+from raft_actors.faults.model.rules import Node, Rule, machines_of, member_of_node, role_params
 from raft_actors.faults.model.transit import HeldCall, Report
 from raft_actors.faults.targets import roles_in
 from raft_actors.faults.validation import (
@@ -51,7 +51,7 @@ from raft_actors.simulation.world import World
 
 SIMULATED_FAULTS: Final = ("kill", "restart", "pause", "slow", SKEW_CLOCK)
 """The process faults that need no file, actor or machine."""
-AFTER_CLOSE: Final = ("faults", "ineffective", "flaws_of_lists", "counts", "close")
+AFTER_CLOSE: Final = ("faults", "ineffective", "flaws", "counts", "close")
 """The calls that a closed simulation still answers."""
 
 
@@ -79,6 +79,8 @@ class SimulatedInjector:
         self._now_ns = now_ns
         self._labels = labels
         self._log = FaultLog()
+        for member_id in world.members:
+            self._log.roster.add(member_id, ())
         self._process_faults = SimulatedProcessFaults(world, self._log, now_ns, tasks)
         self._skews = SkewedClocks(world.timeline, self._log, now_ns)
         self._listed: dict[object, list[Fault]] = {}
@@ -116,7 +118,8 @@ class SimulatedInjector:
         kept_rules(self._world.plan, word, rules, instead=instead)  # rejects invalid rules before their nodes are read
         for rule in rules:
             check_scope(rule)
-            self._check_nodes(*nodes_of(rule))
+            self._check_nodes(*machines_of(rule))
+        self._log.roster.require_rows(rules)
         self._count_effects()
         fault = self._log.add(self._world.plan, word, rules, self._now_ns(), instead=instead)
         self._world.plan_changed()
@@ -214,6 +217,7 @@ class SimulatedInjector:
     def add_machine(self, member_id: MemberId) -> None:
         """Its processes start as after a kill, so a fault can hold them back."""
         self._world.add_machine(member_id)
+        self._log.roster.add(member_id, self._world.plan.rules)
         self._process_faults.start_later(process_names(member_id, None))
 
     def retire(self, member_id: MemberId) -> None:
@@ -232,9 +236,10 @@ class SimulatedInjector:
         self._count_effects(self.counts())
         return [fault.row() for fault in self._log.ineffective()]
 
-    def flaws_of_lists(self) -> list[str]:
+    def flaws(self) -> list[str]:
         existing = {*self._world.members, *(each.number for each in self._world.retired), *self._labels}
-        return self._lists.flaws([node for node in self._lists.nodes() if member_of_node(node) not in existing])
+        unknown = [node for node in self._lists.nodes() if member_of_node(node) not in existing]
+        return self._lists.flaws(unknown) + self._log.roster.flaws()
 
     def close(self) -> None:
         self.heal()

@@ -522,6 +522,12 @@ class Reconciler:
         if node_id is not None and state is not PeerState.UNINITIALISED:
             self._failures_by_node[node_id] += 1
         self._actors.end(member_id, closes_log=bad_disks.fault_of(descriptions.get(member_id)) is None)
+        self._end_faults(member_id)
+
+    def _end_faults(self, member_id: MemberId) -> None:
+        """An injected fault stays with the machine that it has hit, and must not pass to the slot's next member."""
+        if self._options.faults:
+            self._actors.end_faults(member_id)
 
     def _why_no_node(self, member_id: MemberId) -> str:
         """Returns the note for an empty slot for which repairs.py has found no node."""
@@ -549,6 +555,7 @@ class Reconciler:
             self._failures_by_node[node.node_id] += 1
             self.notes[member_id] = why
             return
+        self._end_faults(member_id)  # the last member's actors may have ended without this keeper
         existing = next((each for each in found if each.member_id == member_id), None)
         try:
             is_free = existing is None or existing.empty or self._quarantine(node, existing, descriptions)

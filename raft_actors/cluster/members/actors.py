@@ -64,7 +64,7 @@ from raft_actors.network.actors import (
     members_with,
 )
 from raft_actors.network.head import ask_head
-from raft_actors.network.names import member_of, peer_name, recorder_name, server_name
+from raft_actors.network.names import faults_name, member_of, peer_name, recorder_name, server_name
 from raft_actors.network.priority import with_priority_if_needed
 from raft_actors.network.ray_internals import method_options
 from raft_actors.peer.actor import CONCURRENCY_GROUPS, peer_actor_options
@@ -82,6 +82,7 @@ KILL_TIMEOUT_S: Final = 5.0
 STATUS_TIMEOUT_S: Final = 1.0
 CHANGE_TIMEOUT_S: Final = 2.0
 COLLECT_TIMEOUT_S: Final = 2.0
+RETIRE_TIMEOUT_S: Final = 5.0
 LEAVE_TIMEOUT_S: Final = 8.0
 """Seconds that a leaving member gets to transfer leadership and close its log."""
 CRASHES_WITHIN_S: Final = 20.0
@@ -503,6 +504,10 @@ class Actors:
                 with contextlib.suppress(RayError):  # its node may be gone, or the peer repeats an earlier failure
                     ray.get(pair.peer.kill.remote(), timeout=KILL_TIMEOUT_S)
             ray.kill(pair.peer, no_restart=True)
+
+    def end_faults(self, member_id: MemberId) -> None:
+        """Has the fault injector, if there is one, end the faults that have hit the last member with this number."""
+        ask(faults_name(self._options.group), "retire", member_id, timeout_s=RETIRE_TIMEOUT_S)
 
 
 def kill_if_node_is_gone(name: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
+from raft_actors.common.checks import bounded
 from raft_actors.faults.model.rules import Node, RoundTrips, Rule, Topology, member_of_node, plain
 
 RoundTripsMs: TypeAlias = Sequence[Sequence[float]] | Mapping[tuple[Node, Node], float]
@@ -24,20 +25,22 @@ def network_rules(
         )
     rules: list[Rule] = []
     if round_trip_ms is not None or links is None:  # a network without arguments is a named baseline
-        calls = () if round_trip_ms is None else _calls(round_trip_ms)
-        rules.append(RoundTrips(name=name, calls=calls, profile=NETWORK))
+        rules.append(_round_trips(name, {} if round_trip_ms is None else round_trip_ms))
     if links is not None:
-        rules.append(Topology(name=name, links=tuple(map(_pair, links)), profile=NETWORK))
+        rules.append(Topology(name=name, links=tuple(map(_pair, bounded("links", links))), profile=NETWORK))
     return rules
 
 
-def _calls(round_trip_ms: RoundTripsMs) -> tuple[tuple[Node, Node, int], ...]:
+def _round_trips(name: str, round_trip_ms: RoundTripsMs) -> RoundTrips:
+    row_count = None
     if isinstance(round_trip_ms, Mapping):
         given = {_pair(pair): plain(ms) for pair, ms in round_trip_ms.items()}
         by_pair = {(dst, src): ms for (src, dst), ms in given.items()} | given
     else:
-        by_pair = {(src, dst): ms for src, row in enumerate(_rows(round_trip_ms)) for dst, ms in enumerate(row)}
-    return tuple((src, dst, _whole_ms(ms)) for (src, dst), ms in by_pair.items() if src != dst)
+        row_count = len(rows := _rows(round_trip_ms))
+        by_pair = {(src, dst): ms for src, row in enumerate(rows) for dst, ms in enumerate(row)}
+    calls = tuple((src, dst, _whole_ms(ms)) for (src, dst), ms in by_pair.items() if src != dst)
+    return RoundTrips(name=name, calls=calls, row_count=row_count, profile=NETWORK)
 
 
 def _rows(matrix: Any) -> tuple[tuple[object, ...], ...]:

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field, fields
 from random import Random
 from typing import Final, TypeAlias, Unpack
 
-from raft_actors.common.checks import SHARE, checked, require_types, typed
+from raft_actors.common.checks import SHARE, bounded, checked, require_types, typed
 from raft_actors.faults.model.networks import NETWORK, RoundTripsMs, network_rules
 from raft_actors.faults.model.rules import (
     SYNC_MS,
@@ -146,7 +146,7 @@ class RuleBuilder[Added]:
         """
         if any(isinstance(side, str | int) for side in sides):  # a string would become a side of single letters
             raise ValueError(f"a side of the partition {sides} is not a list: write partition([0], [1, 2])")
-        listed = tuple(tuple(side) for side in sides)
+        listed = tuple(bounded("a side of the partition", side) for side in sides)
         return self.add("partition", Partition(sides=listed, held=held, method=method))
 
     @checked()
@@ -255,6 +255,9 @@ class RuleBuilder[Added]:
         self, name: str, *, round_trip_ms: RoundTripsMs | None = None, links: Iterable[Sequence[Node]] | None = None
     ) -> Added:
         """Sets a whole network as one fault, which replaces the previous network and combines with other faults.
+
+        A network may name members that will join, and it also applies to a member's replacement. Every member needs a
+        row in a matrix. If one has none, `Faults` raises `FaultFailed` at once, or in `check` if it joins later.
 
         Args:
             name: A short name for tables and figures, such as "wan".

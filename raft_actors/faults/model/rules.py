@@ -259,6 +259,8 @@ class RoundTrips(Rule):
     """The network's name."""
     calls: tuple[tuple[Node, Node, int], ...]
     """The caller, the called node, and the milliseconds of the round trip."""
+    row_count: int | None = field(default=None, compare=False)
+    """The size of the matrix, in which every member needs a row. None if the calls were given by pair."""
 
     @property
     def chance(self) -> float:
@@ -343,6 +345,11 @@ def nodes_of(rule: Rule) -> list[Node]:
     return named
 
 
+def machines_of(rule: Rule) -> list[Node]:
+    """Returns the nodes that the rule hits. A network names only sites, whose members may come and go."""
+    return [] if isinstance(rule, Topology | RoundTrips) else nodes_of(rule)
+
+
 class PickedMember(int):
     """The number of the member that a role meant. It remembers the role, so that the fault's row can name it."""
 
@@ -386,8 +393,8 @@ def with_members(rule: Rule, members: Mapping[Node, int]) -> Rule:
 
 
 def without_member(rule: Rule, member: int) -> Rule | None:
-    """Returns what remains of the rule when this member's machine is gone. A network names sites, so it remains."""
-    if isinstance(rule, Topology | RoundTrips) or member not in map(member_of_node, nodes_of(rule)):
+    """Returns what remains of the rule when this member's machine is gone."""
+    if member not in map(member_of_node, machines_of(rule)):
         return rule
     if not isinstance(rule, Partition):
         return None

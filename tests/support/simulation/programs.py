@@ -48,8 +48,8 @@ def reject_invalid_faults(injector: Faults) -> None:
         injector.cut("c1", "c2")
     with pytest.raises(FaultFailed, match="a client never calls 'append_entries'"):
         injector.duplicate(1, src="c1", method="append_entries")
-    with pytest.raises(FaultFailed, match="no 3 in store"):
-        injector.network("wan", round_trip_ms=[[10] * 4] * 4)
+    with pytest.raises(FaultFailed, match=r"no row for member 2.* at least 3 rows"):
+        injector.network("wan", round_trip_ms=[[10] * 2] * 2)
     with pytest.raises(FaultFailed, match="adds no rule"):
         injector.drop(src=1)
     with pytest.raises(FaultFailed, match="no fault 'f999'"):

@@ -203,7 +203,7 @@ def test_a_shorter_entry_does_not_overtake_a_longer_one_with_its_start(
             while len(injector._fault_log.faults) < 3:
                 await asyncio.sleep(0.001)
         assert [rule.row()["sync_ms"] for rule in injector._plan.rules] == [50]
-        (flaw,) = await injector.flaws_of_lists()
+        (flaw,) = await injector.flaws()
         assert "hide it for all of its 600 s" in flaw
         await injector.close()
 
@@ -223,14 +223,14 @@ def test_a_list_is_judged_by_its_nodes_and_by_whether_it_began(
         await injector.play(read_list([(0, 1, "pause", 3)]))
         await injector.play(read_list([(0, 1, "kill", "leader")]))
         await asyncio.sleep(0)
-        label, member, role = await injector.flaws_of_lists()
+        label, member, role = await injector.flaws()
         assert "list 1 names 'idle'" in label
         assert "list 2 names member 3" in member
         assert "list 3 has begun, so the run proves nothing: the store has no leader" in role
         assert sum(record.levelname == "WARNING" for record in caplog.records) == 2
         assert [row["kind"] for row in await injector.faults()] == ["isolate"]
         await injector.subscribe(Report(node="idle", process="a", pid=1, node_id="n", version=0))
-        assert await injector.flaws_of_lists() == [member, role]
+        assert await injector.flaws() == [member, role]
         await injector.close()
 
     asyncio.run(play())

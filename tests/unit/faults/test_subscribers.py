@@ -83,7 +83,6 @@ def test_the_held_messages_of_a_killed_process_are_forgotten() -> None:
     subscribers.forget_pid("n", 11)
     assert subscribers.alive() == []
     assert subscribers.of("a") is None
-    assert subscribers.members == {0}
 
 
 def test_forget_pid_matches_both_machine_and_pid() -> None:
@@ -102,7 +101,6 @@ def test_a_silent_client_is_eventually_forgotten() -> None:
     assert subscribers.of("a") is not None, "it may only be slow, and have a message to let go"
     subscribers.tick()
     assert subscribers.of("a") is None
-    assert subscribers.members == set()
 
 
 def test_a_new_process_replaces_the_silent_process_of_its_node() -> None:

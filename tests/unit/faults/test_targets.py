@@ -39,6 +39,7 @@ class Store(Faults):
         self.rows = {each: common | {"member_id": each, "pid": each, "voter": each > 0} for each in range(4)}
         self.rows[2]["role"] = "leader"
         for each in self.rows:
+            self.real._fault_log.roster.add(each, ())
             self.subscribe(each, each)
 
     def subscribe(self, node: Node, pid: int, version: int = 10**9) -> None:
