@@ -202,7 +202,7 @@ def conditions(run: Run, *, named: bool = True) -> str:
         origin_of(run),
         _counted(meta.get("cluster_size"), "member") + (f" on {_counted(machines, 'machine')}" if machines else ""),
         _counted(ops["client"].nunique(), "client"),
-        _load(ops),
+        _load(ops, run.spans),
         _counted(meta.get("cpu_count"), "core"),
         meta.get("fsync"),
         f"raft-actors {meta.get('versions', {}).get('raft_actors', '')}".removesuffix("raft-actors "),
@@ -214,7 +214,7 @@ def _counted(count: int | None, what: str) -> str:
     return counted(count, what) if count else ""
 
 
-def _load(ops: pd.DataFrame) -> str:
+def _load(ops: pd.DataFrame, spans: pd.DataFrame) -> str:
     """Describes the load, as in "timed from due times, values of 100 B".
 
     A run does not show how its clients chose when to call. It only shows whether they gave due times.
@@ -224,6 +224,8 @@ def _load(ops: pd.DataFrame) -> str:
     is_due = ops["t_intended"].notna()
     origin = "due times" if is_due.all() else "due times where given" if is_due.any() else "invocations"
     load = f"timed from {origin}"
+    if not is_due.any() and spans["t_intended"].count():
+        load = "spans timed from due times"
     if "value_size" not in ops:  # it need not have been loaded
         return load
     sizes = ops.loc[ops["op"].isin(SIZED), "value_size"].dropna()

@@ -29,6 +29,7 @@ Special cases:
 - A `flush`, and an operation whose rows of `logs` are missing, are "unexplained".
 
 For the cause, a wait in a queue counts towards the batches or the entry ahead, for at most the time that those took.
+Lateness counts towards the calls before (lateness.py).
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ from raft_actors.analysis.frames import detail, events_of, floats
 from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.failures import is_failure
 from raft_actors.analysis.stats.faults import AMOUNT, NO_FAULT, attached_sets, measured_ops
+from raft_actors.analysis.stats.lateness import pass_lateness_on, request_times
 from raft_actors.analysis.stats.ranks import rank
 from raft_actors.analysis.stats.roles import leaderless_spans
 from raft_actors.analysis.stats.spans import SPAN_CAUSES, column_of, divide_spans
@@ -86,12 +88,6 @@ BATCHES_AHEAD_MAX: Final = 64
 """How many of the batches ahead of an operation may share the blame for its time in the queue."""
 WAITS: Final = ("sent late", "client queue", "server queue")
 """The parts that pass the blame on to what the operation has waited for."""
-SLOW_FACTOR: Final = 5
-"""A call that takes this many times its client's usual latency can be the cause of later calls' lateness."""
-SCHEDULE_CALLS: Final = 50
-"""A schedule's pace at a call is the mean over this many calls on each side."""
-USUAL_COUNT_MIN: Final = 10
-"""A kind of operation that a client has made this often has a usual latency of its own."""
 UNSEEN_STALL_NS: Final = 500_000_000
 """An idle server looks at the clock this often, so its stall may have begun this much earlier than the run says."""
 _RECORDED: Final = (
@@ -121,7 +117,8 @@ def explain(run: Run | pd.DataFrame, frame: str = "ops") -> pd.DataFrame:
     or log entry counts towards the cause of that batch or entry, and so does the lateness after a slow call.
 
     A span also has `lock_wait_ms`, `barrier_wait_ms`, `queue_wait_ms`, `rate_limit_ms`, `watch_wait_ms`,
-    `hand_over_ms`, `conflict_ms` and `own_code_ms`. Overlapping operations count once. Its `cause` is its largest part.
+    `hand_over_ms`, `conflict_ms` and `own_code_ms`. Overlapping operations count once. Its `cause` follows the same
+    rules, so a request that is late after a leader's death has the cause "no leader".
 
     Args:
         run: A run, from `load_run`; or the operations or spans of runs from `concat`, which you may filter first.
@@ -145,15 +142,15 @@ def explain(run: Run | pd.DataFrame, frame: str = "ops") -> pd.DataFrame:
         return run[["latency_ms", "cause", *columns_in(run).values()]]
     if frame != "ops":
         spans = timed_frame(run, frame)
-        op_parts = explain(run)[list(COLUMNS.values())].set_axis(list(CAUSES), axis="columns")
-        of_spans = divide_spans(spans, frame_of(run, "ops", "span_id", "key", "verdict"), op_parts)
+        op_parts, op_weights = (pd.DataFrame(ms.T, columns=list(CAUSES)) for ms in _parts_and_weights(run))
+        of_spans = divide_spans(spans, frame_of(run, "ops", "span_id", "key", "verdict"), op_parts, op_weights)
         return spans[["op", "key", "tags", "latency_ms"]].join(of_spans)
-    ops = frame_of(require_parts(run), "ops", *_RECORDED)
-    entries = _entries_of(ops, run.logs)
-    parts = _divide(run, entries)
-    stalled_ms = _move_stalls(run, parts)
+    parts, weights = _parts_and_weights(run)
+    ops = run.ops
+    if weights[_POSITIONS["sent late"]].any():
+        pass_lateness_on(ops.assign(t_intended=request_times(ops, run.spans)[0]), weights)
     latency_ms = ops["latency_ms"].to_numpy()
-    codes = np.where(np.isnan(latency_ms), -1, _causes(ops, parts, entries, stalled_ms))
+    codes = np.where(np.isnan(latency_ms), -1, weights.argmax(axis=0))
     table = pd.DataFrame(parts.T, index=ops.index, columns=list(COLUMNS.values()), copy=False)
     table.insert(0, "latency_ms", latency_ms)
     table.insert(1, "cause", pd.Series(pd.Categorical.from_codes(codes, pd.Index(list(CAUSES))), ops.index))
@@ -178,6 +175,15 @@ def require_parts(run: Run) -> Run:
 def has_parts(run: Run) -> bool:
     """Whether `explain` has anything to say about the run."""
     return {*_RECORDED} <= {*run.ops} and bool(run.ops["queued_us"].count())
+
+
+def _parts_and_weights(run: Run) -> tuple[Any, Any]:
+    """Returns the results of `_divide` and of `_weights`."""
+    ops = frame_of(require_parts(run), "ops", *_RECORDED)
+    entries = _entries_of(ops, run.logs)
+    parts = _divide(run, entries)
+    stalled_ms = _move_stalls(run, parts)
+    return parts, _weights(ops, parts, entries, stalled_ms)
 
 
 def _divide(run: Run, entries: pd.DataFrame) -> Any:
@@ -332,8 +338,8 @@ def _rows_of(entries: pd.DataFrame, logs: pd.DataFrame, kind: str) -> pd.DataFra
 # -- the cause ---------------------------------------------------------------------------------------------------------
 
 
-def _causes(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame, stalled_ms: Any) -> Any:
-    """Returns the position in `CAUSES` of each operation's cause."""
+def _weights(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame, stalled_ms: Any) -> Any:
+    """Returns the parts, but with each wait in a queue moved to the cause of whatever held up that queue."""
     weights = np.nan_to_num(parts)
 
     def pass_on(queue: str, waiting: Any, causes: Any, ms_max: Any) -> None:
@@ -361,49 +367,7 @@ def _causes(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame, stalled_ms: An
         shared_ms = (returned_ns[ahead] - np.maximum(invoked_ns[ahead], invoked_ns[waiting])) / 1e6
         pass_on("client queue", waiting, causes[ahead], np.where(has_more_ahead, in_flight_ms[ahead], shared_ms))
         waiting, ahead = waiting[has_more_ahead], ahead_of[ahead[has_more_ahead]]
-    if weights[_POSITIONS["sent late"]].any():
-        _pass_lateness_on(ops, weights)
-    return weights.argmax(axis=0)
-
-
-def _pass_lateness_on(ops: pd.DataFrame, weights: Any) -> None:
-    """A driver that waits for each answer is late after a slow call. So the slow calls that have ended since a client
-    was last on time share its lateness, but each takes no more than it has lasted. With a slow disk, no call is
-    slower than usual. So a usual call takes a share too: the time by which it has overrun the schedule."""
-    late_ms, others = weights[0], weights[1:]
-    took_ms, causes = pd.Series(others.sum(axis=0), ops.index), others.argmax(axis=0)
-    of_client = took_ms.groupby(ops["client"])
-    of_kind = took_ms.groupby([ops["client"], ops["op"]])
-    is_common = of_kind.transform("size") >= USUAL_COUNT_MIN
-    usual_ms = of_kind.transform("median").where(is_common, of_client.transform("median"))
-    slow_ms = np.where(took_ms > SLOW_FACTOR * usual_ms, took_ms, 0)
-    due_ns, invoked_ns, returned_ns = (floats(ops[name]) for name in ("t_intended", "t_invoke", "t_return"))
-    for rows in map(np.asarray, of_client.indices.values()):
-        if len(due := rows[~np.isnan(due_ns[rows])]) > 1:
-            slow_ms[due] = np.fmax(slow_ms[due], _overrun_ms(due_ns[due], invoked_ns[due], returned_ns[due]))
-        if not slow_ms[rows].any():
-            continue
-        # These positions in `by_return` count the calls that had ended at each due time, and at each invocation.
-        by_return = rows[np.argsort(returned_ns[rows])]
-        at_due, at_invocation = (returned_ns[by_return].searchsorted(ns[rows], "right") for ns in (due_ns, invoked_ns))
-        when_on_time = np.maximum.accumulate(np.where(at_due < at_invocation, 0, at_invocation))
-        blamed = np.unique(causes[rows][slow_ms[rows] > 0])
-        totals_ms = np.pad(np.cumsum(slow_ms[by_return] * (causes[by_return] == blamed[:, None]), 1), ((0, 0), (1, 0)))
-        ahead_ms = totals_ms[:, at_invocation] - totals_ms[:, when_on_time]
-        passed_ms = ahead_ms * np.minimum(1, late_ms[rows] / np.maximum(ahead_ms.sum(axis=0), 1e-9))
-        others[np.ix_(blamed, rows)] += passed_ms
-        late_ms[rows] -= passed_ms.sum(axis=0)
-
-
-def _overrun_ms(due_ns: Any, invoked_ns: Any, returned_ns: Any) -> Any:
-    """Returns by how much each of a client's calls delays its schedule. The driver's threads, which are as many as it
-    has had calls in flight, share a call's time, and the schedule allows the time between two due times."""
-    starts, ends, schedule = np.sort(invoked_ns), np.sort(returned_ns), np.sort(due_ns)
-    in_flight_max = (np.arange(1, len(starts) + 1) - ends.searchsorted(starts, "right")).max(initial=1)
-    positions, reach = schedule.searchsorted(due_ns), max(SCHEDULE_CALLS, in_flight_max)
-    first, last = np.maximum(positions - reach, 0), np.minimum(positions + reach, len(schedule) - 1)
-    allowed_ns = (schedule[last] - schedule[first]) / (last - first)
-    return ((returned_ns - invoked_ns) / in_flight_max - allowed_ns) / 1e6
+    return weights
 
 
 # -- tables ------------------------------------------------------------------------------------------------------------

@@ -11,6 +11,9 @@ each of its parts the same share. Time that nothing covers is the span's `wait`,
 
 Only a hand-over compares the clocks of two clients.
 
+The cause is found as an operation's is. The same walk adds up the operations' *weights*, in which a wait in a queue
+counts towards whatever held up the queue. Then the span's lateness counts towards the calls before it (lateness.py).
+
 Special cases:
 
 - If a transaction's attempt conflicts, that attempt, the user's function and the pause are "conflict". Lost calls and
@@ -34,6 +37,7 @@ import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.frames import floats, rows_with
+from raft_actors.analysis.stats.lateness import CALL_COLUMNS, due_spans_around, pass_lateness_on
 
 SPAN_CAUSES: Final = {
     "lock wait": "others held the lock, or all permits",
@@ -57,9 +61,11 @@ def column_of(cause: str) -> str:
     return f"{cause.replace(' ', '_').replace('-', '_')}_ms"
 
 
-def divide_spans(spans: pd.DataFrame, ops: pd.DataFrame, op_parts: pd.DataFrame) -> pd.DataFrame:
-    """Returns `cause` and the parts of each span. `op_parts` has a column for each cause of the `ops`, by its name."""
-    causes = pd.Index([*op_parts.columns, *SPAN_CAUSES])
+def divide_spans(
+    spans: pd.DataFrame, ops: pd.DataFrame, op_parts: pd.DataFrame, op_weights: pd.DataFrame
+) -> pd.DataFrame:
+    """Returns `cause` and the parts of each span. `op_parts` and `op_weights` have a row for each of the `ops`, and a
+    column for each of their causes, by its name."""
     ids, begins, ends = pd.Index(spans["span_id"]), floats(spans["t_invoke"]), floats(spans["t_return"])
     parents, span_of_op = ids.get_indexer(pd.Index(spans["parent_id"])), ids.get_indexer(pd.Index(ops["span_id"]))
     # A clock stands still while it is corrected, so a span may begin together with the span around it.
@@ -73,42 +79,66 @@ def divide_spans(spans: pd.DataFrame, ops: pd.DataFrame, op_parts: pd.DataFrame)
         covered = np.bincount(path["span"], _overlap_ms(path, since, until), len(spans))
         return np.fmax((until - since) / 1e6 - covered, 0)
 
-    # The spans have the first rows of the table, and their operations the others.
-    table = np.zeros((len(spans) + is_inside.sum(), len(causes)))
-    of_spans, of_ops = table[: len(spans)], table[len(spans) :]
-    of_ops[:, : op_parts.shape[1]] = op_parts[is_inside].fillna(0)
-    of_ops[:, causes.get_loc("sent late")] = 0  # that time lies before the span, or is another part of it
-    of_ops[~of_ops.any(axis=1), causes.get_loc("unexplained")] = 1
-
     has_failed = rows_with(spans, "error", "Conflict") & ~spans["marked"].to_numpy(bool)
     conflict = (
         np.where(has_failed, begins, floats(spans["t_conflict_start"])),
         np.where(has_failed, ends, np.fmin(floats(spans["t_conflict_end"]), ends)),
     )
-    waits = causes.get_indexer(pd.Index(spans["wait"].astype(object).fillna("own code")))
-    of_spans[:, causes.get_loc("conflict")] = uncovered_ms(*conflict)
-    of_spans[:, causes.get_loc("hand-over")] = uncovered_ms(*_hand_overs(spans, ops, span_of_op))
-    of_spans[np.arange(len(spans)), waits] = np.fmax(uncovered_ms(begins, ends) - of_spans.sum(axis=1), 0)
+    names = pd.Index(list(SPAN_CAUSES)).union(op_parts.columns, sort=False)
+    waits = spans["wait"].astype(object).fillna("own code").to_numpy()
+    own = np.zeros((len(spans), len(names)))
+    own[:, names.get_loc("conflict")] = uncovered_ms(*conflict)
+    own[:, names.get_loc("hand-over")] = uncovered_ms(*_hand_overs(spans, ops, span_of_op))
+    rest_ms = np.fmax(uncovered_ms(begins, ends) - own.sum(axis=1), 0)
+    own[np.arange(len(spans)), names.get_indexer(pd.Index(waits))] = rest_ms
+    own[:, names.get_loc("sent late")] = np.fmax(begins - floats(spans["t_intended"]), 0) / 1e6
 
     path["ms"], path["conflict_ms"] = _overlap_ms(path, begins, ends), _overlap_ms(path, *conflict)
-    for _, steps in reversed(list(path.groupby(_depths(parents)[path["span"]]))):  # inner spans first
+    path["depth"] = _depths(parents)[path["span"]]
+    of_spans = pd.DataFrame(own, spans.index, names)
+    parts, weights = (_add_up(of_spans, of_ops[is_inside], path) for of_ops in (op_parts, op_weights))
+
+    codes, is_open = _causes(spans, weights, ops, op_weights), np.isnan(ends)
+    parts.loc[is_open], codes[is_open] = math.nan, -1
+    for position in np.flatnonzero(is_open & spans["wait"].notna().to_numpy()):  # it holds up the spans around it too
+        wait = weights.columns.get_loc(waits[position])
+        while position >= 0 and is_open[position]:
+            codes[position], position = wait, parents[position]
+    result = parts.rename(columns=column_of)
+    result.insert(0, "cause", pd.Series(pd.Categorical.from_codes(codes, weights.columns), spans.index))
+    return result
+
+
+def _add_up(own: pd.DataFrame, of_ops: pd.DataFrame, path: pd.DataFrame) -> pd.DataFrame:
+    """Returns the milliseconds of each span by cause: its `own`, and those of the steps on its path."""
+    causes = pd.Index([*of_ops.columns, *SPAN_CAUSES])
+    # The spans have the first rows of the table, and their operations the others.
+    table = np.vstack([each.reindex(columns=causes).fillna(0) for each in (own, of_ops)])
+    of_spans, inside = table[: len(own)], table[len(own) :]
+    table[:, causes.get_loc("sent late")] = 0  # a step's lateness lies before the span, or is another part of it
+    inside[~inside.any(axis=1), causes.get_loc("unexplained")] = 1
+    for _, steps in reversed(list(path.groupby("depth"))):  # inner spans first
         shares = table[steps["row"]]
         shares /= np.maximum(shares.sum(axis=1, keepdims=True), 1e-12)
         lost_ms = shares * ~causes.isin(OUTAGES) * steps[["conflict_ms"]].to_numpy()
         ms = shares * steps[["ms"]].to_numpy() - lost_ms
         ms[:, causes.get_loc("conflict")] += lost_ms.sum(axis=1)
         np.add.at(of_spans, steps["span"].to_numpy(), ms.clip(min=0))
-    of_spans[:, causes.get_loc("sent late")] = np.fmax(begins - floats(spans["t_intended"]), 0) / 1e6
+    of_spans[:, causes.get_loc("sent late")] = own["sent late"]
+    return pd.DataFrame(of_spans, own.index, causes)
 
-    codes, is_open = of_spans.argmax(axis=1), np.isnan(ends)
-    of_spans[is_open], codes[is_open] = math.nan, -1
-    for position in np.flatnonzero(is_open & spans["wait"].notna().to_numpy()):  # it holds up the spans around it too
-        wait = waits[position]
-        while position >= 0 and is_open[position]:
-            codes[position], position = wait, parents[position]
-    result = pd.DataFrame(of_spans, spans.index, list(map(column_of, causes)))
-    result.insert(0, "cause", pd.Series(pd.Categorical.from_codes(codes, causes), spans.index))
-    return result
+
+def _causes(spans: pd.DataFrame, weights: pd.DataFrame, ops: pd.DataFrame, op_weights: pd.DataFrame) -> Any:
+    """Returns the position of each span's cause among the columns of `weights`."""
+    codes = weights.to_numpy().argmax(axis=1)
+    if weights["sent late"].any():
+        # A client's calls are its spans with a due time, and its operations outside of those.
+        is_due, is_outside = spans["t_intended"].notna().to_numpy(), due_spans_around(ops, spans) < 0
+        calls = pd.concat([spans.loc[is_due, CALL_COLUMNS], ops.loc[is_outside, CALL_COLUMNS]], ignore_index=True)
+        of_calls = np.vstack([weights[is_due], op_weights[is_outside].reindex(columns=weights.columns, fill_value=0)])
+        pass_lateness_on(calls, of_calls.T)
+        codes[is_due] = of_calls[: is_due.sum()].argmax(axis=1)
+    return codes
 
 
 def _depths(parents: Any) -> Any:

@@ -29,7 +29,7 @@ Measure: TypeAlias = Callable[[bytes], Row]
 """Turns a result into columns of the row. Raises the rejection that the result holds, if any."""
 _DUE: Final[ContextVar[tuple[int, bool] | None]] = ContextVar("due time", default=None)
 """The time of the enclosing `due_at` block in nanoseconds, and whether it is of `time.monotonic` and not of a runtime's
-clock. A new task inherits it; a new thread does not."""
+clock. Each block has its own tuple. A new task inherits it; a new thread does not."""
 EARLY_S_MAX: Final = 0.1
 """Seconds by which a due time may be ahead, because an event loop's timer can fire early."""
 LATE_S_MAX: Final = 3600.0
@@ -41,11 +41,14 @@ LAST_OP_ID: Final[ContextVar[str | None]] = ContextVar("LAST_OP_ID", default=Non
 @checked(time_s=number("seconds from time.monotonic()", lambda s: 0 <= s < math.inf))
 @contextmanager
 def due_at(time_s: float | None) -> Iterator[None]:
-    """Says when the operations of a `with` block were due, so that a recorded run counts their latency from then.
+    """Says when the requests of a `with` block were due, so that a recorded run counts their latency from then.
 
     A driver that falls behind its schedule invokes its operations late. Without a due time, that wait is in no latency.
     The time applies to every operation that the block invokes, and to those of the asyncio tasks that the block
     creates. It becomes `t_intended` in `run.ops`. The block does not wait, and changes no timeout.
+
+    A request is late only once. If a span begins in the block, such as `store.span` or `transact`, the span has the due
+    time, in `run.spans`. The operations and spans inside it count from their own start.
 
     Example:
         due_s = time.monotonic() + 0.02
@@ -134,18 +137,19 @@ class Records:
             return NO_SPAN
         return RecordedSpan(self.recorder, partial(self._begin_span, _name(name), None, None, tags))
 
-    def _due_ns(self) -> int | None:
-        """Returns the due time on the runtime's clock."""
-        if (due := _DUE.get()) is None:
+    def _due_ns(self, span_due_block: object) -> int | None:
+        """Returns the due time on the runtime's clock. None if the enclosing span, which began in the given `due_at`
+        block, has that time already: a request is late only once."""
+        if (due := _DUE.get()) is None or due is span_due_block:
             return None
         time_ns, is_monotonic = due
         return self._runtime.from_monotonic_ns(time_ns) if is_monotonic else time_ns
 
     def _begin_span(self, op: str, key: object, wait: str | None, tags: Mapping[str, object] | None) -> Entered:
         process = self._runtime.process_id()
-        parent_id, parent_due_ns = enclosing(owner := (id(self.recorder), process))
-        due_ns = self._due_ns()  # it applies to the outermost spans of its block
-        overdue_ns = None if due_ns is None or due_ns == parent_due_ns else max(0, self._runtime.now_ns() - due_ns)
+        parent_id, due_block = enclosing(owner := (id(self.recorder), process))
+        due_ns = self._due_ns(due_block)
+        overdue_ns = None if due_ns is None else _overdue_ns(due_ns, self._runtime.now_ns())
         t_invoke = self.recorder.now_ns()
         row = {
             "span_id": f"{self._prefix}-{process}-s{next(self._span_numbers)}",
@@ -160,7 +164,7 @@ class Records:
             "t_intended": None if overdue_ns is None else t_invoke - overdue_ns,
             "t_invoke": t_invoke,
         }
-        return owner, row, due_ns
+        return owner, row, _DUE.get()
 
     def mark_step(self, parameters: Mapping[str, object]) -> AbstractContextManager[None]:
         """Returns a block that records when it begins and ends. Raises `ConfigError` at once for wrong parameters."""
@@ -199,9 +203,10 @@ class Records:
         if not self.recorder.enabled:
             return None
         process = self._runtime.process_id()
+        span_id, due_block = enclosing((id(self.recorder), process))
         # The recorder's clock is read second, so no time is too early. An early `t_invoke` would weaken the checker,
         # and an early `t_intended` could precede the operation's step.
-        now_ns, due_ns = self._runtime.now_ns(), self._due_ns()
+        now_ns, due_ns = self._runtime.now_ns(), self._due_ns(due_block)
         encoding_ns = 0 if called_ns is None else now_ns - called_ns
         t_invoke = self.recorder.now_ns() - encoding_ns
         LAST_OP_ID.set(op_id := f"{self._prefix}-{process}-{next(self._numbers[process])}")
@@ -213,7 +218,7 @@ class Records:
             "t_invoke": t_invoke,
             **asked(),
         }
-        if (span_id := enclosing((id(self.recorder), process))[0]) is not None:
+        if span_id is not None:
             row["span_id"] = span_id
         return partial(self._ended, row, measure, now_ns, encoding_ns)
 

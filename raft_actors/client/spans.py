@@ -35,8 +35,8 @@ TAG_CHARACTERS_MAX: Final = 200
 Owner: TypeAlias = tuple[int, int]
 """The `id` of a recorder, and a process. Forks and simulated processes inherit a context, but must not join its spans.
 """
-Entered: TypeAlias = tuple[Owner, Row, int | None]
-"""A span's owner, its row, and the time of the `due_at` block in which it began."""
+Entered: TypeAlias = tuple[Owner, Row, object]
+"""A span's owner, its row, and the `due_at` block in which it began, or None."""
 _AROUND: Final[ContextVar[tuple[Entered, ...]]] = ContextVar("spans", default=())
 """The spans around this thread or task, innermost last. Some may have ended: a task can outlive its creator's span."""
 _streams: Final[dict[int, tuple[Stream, Entered]]] = {}
@@ -151,11 +151,11 @@ def _around() -> Iterator[Entered]:
             yield entered
 
 
-def enclosing(owner: Owner) -> tuple[str | None, int | None]:
-    """Returns the id and the due time of the innermost open span of this run and process."""
-    for its_owner, row, due_ns in _around() if _streams else reversed(_AROUND.get()):
+def enclosing(owner: Owner) -> tuple[str | None, object]:
+    """Returns the id and the `due_at` block of the innermost open span of this run and process."""
+    for its_owner, row, due_block in _around() if _streams else reversed(_AROUND.get()):
         if its_owner == owner and "t_return" not in row:
-            return row["span_id"], due_ns
+            return row["span_id"], due_block
     return None, None
 
 

@@ -174,7 +174,7 @@ OPS: Final = FrameSchema(
         ),
         Column("key", "the key, or the name of a lock, semaphore, barrier, queue or limiter; null for none or many"),
         Column("status", "how it ended", required=True, values=("ok", "not_done", "unknown")),
-        _time_or_null("t_intended", "when it was due, as given to `due_at`; null if no due time was given"),
+        _time_or_null("t_intended", "when it was due, as given to `due_at`; null without one, or if its span has it"),
         _time("t_invoke", "when the client began, before it encoded the request"),
         _time_or_null("t_return", "when the client had the outcome; null if it never had one"),
         _number(

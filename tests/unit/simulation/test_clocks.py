@@ -138,7 +138,8 @@ class TestARunHasTrueTimes:
                     sim.faults.skew_clock("ann", rate, jump_s)
                     time.sleep(0.1 * rate)
                     with store.span("job"):
-                        store.put("a", 1)
+                        pass
+                    store.put("a", 1)
 
         with simulate() as sim:
             sim.sleep(2)
