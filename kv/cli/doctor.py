@@ -54,7 +54,7 @@ from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
 from raft_actors.errors import UnknownStore, UnsupportedEnvironment
 from raft_actors.kv.cli.plugins import Plugin, plugins
-from raft_actors.kv.cli.ray_connection import home_folder, sends_token, token_source
+from raft_actors.kv.cli.ray_connection import home_folder, sends_token, token_source, uses_tls
 from raft_actors.kv.lifecycle import runs_own_class
 from raft_actors.network import cli_internals, local_ray_internals, serve_internals  # noqa: F401 - extend PRIVATE_APIS
 from raft_actors.network.actors import ask, find_actor, get, wait_for_all
@@ -465,7 +465,7 @@ def _round_trip_ms(actor: Any, method: str, timeout_s: float) -> float | None:
 def security_rows(environment: Mapping[str, str], home: Path) -> list[dict[str, Any]]:
     """Returns the security settings of this process's connection to Ray. Names a token's source, never the token."""
     source = token_source(environment, home)
-    tls = environment.get("RAY_USE_TLS", "0") not in ("", "0")
+    tls = uses_tls(environment)
     return [
         {"what": "RAY_AUTH_MODE", "is": environment.get("RAY_AUTH_MODE", "not set: a token is sent, by Ray's default")},
         {"what": "Ray token", "is": "none" if source is None else f"in {source}"},

@@ -121,6 +121,11 @@ def sends_token(environment: Mapping[str, str]) -> bool:
     return mode.lower() == "token"
 
 
+def uses_tls(environment: Mapping[str, str]) -> bool:
+    """Whether Ray uses TLS in this environment. Any other value than "1" or "true", such as "yes", leaves TLS off."""
+    return environment.get("RAY_USE_TLS", "0").lower() in ("1", "true")
+
+
 # -- probes before ray.init ------------------------------------------------------------------------------------------
 
 
@@ -145,7 +150,7 @@ def _on_this_machine(probe_s: float) -> str | None:
 
 def _require_grpc(address: str, label: str, probe_s: float) -> None:
     """Raises `NoRay` unless the address speaks gRPC, with the same TLS setting as this process."""
-    tls = os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
+    tls = uses_tls(os.environ)
     try:
         with socket.create_connection(_host_and_port(address), timeout=probe_s) as connection:
             plain = _speaks_plain_http2(connection)

@@ -193,7 +193,11 @@ class TestSecurity:
         unsent = {"RAY_AUTH_MODE": "disabled", "RAY_AUTH_TOKEN": "sesame"}
         assert "can run code" in security_risks(unsent, tmp_path)[0], "a token that Ray did not want protects nothing"
         assert "can be read on the network" in said
-        assert "'on'" in repr(security_rows({"RAY_USE_TLS": "1"}, tmp_path))
+
+    @pytest.mark.parametrize("value", ["1", "true", "TRUE", "0", "", "false", "yes", "on"])
+    def test_tls_is_on_only_for_the_values_that_ray_accepts(self, tmp_path: Path, value: str) -> None:
+        (row,) = (row for row in security_rows({"RAY_USE_TLS": value}, tmp_path) if row["what"] == "RAY_USE_TLS")
+        assert (row["is"] == "on") == (value in ("1", "true", "TRUE"))
 
 
 @pytest.mark.parametrize(("version", "start"), [(None, "`raft-kv --name g start`"), (1, "`raft_actors.start`")])
