@@ -96,7 +96,10 @@ def pair_of(found: object, warn: Callable[[str], None]) -> tuple[str, object]:
                 return QueueName(name, _checked_details(ItemDetails(**rest))), found["value"]
             case {"settings": str(name), "kind": str(kind), **rest} if not rest:
                 return _checked_settings(name, kind, found["value"]), found["value"]
-    raise ValueError(f'expected {{"key": "...", "value": ...}} and nothing else, and found {found!r:.80}')
+    raise ValueError(
+        f'expected {{"key": "...", "value": ...}} and nothing else, and found {found!r:.80}. To load two fields of '
+        "other records, name them with --columns KEY VALUE"
+    )
 
 
 def _checked_details(details: ItemDetails) -> ItemDetails:

@@ -1,6 +1,7 @@
 """Reads the input files of `raft-kv load`: CSV, JSON lines, a JSON array, or a dump (dump_format.py).
 
-load.py iterates over an `InputFile` and writes its items to the store.
+load.py iterates over an `InputFile` and writes its items to the store. A file whose name ends in `.gz` is unpacked
+while it is read.
 
 Nothing is guessed. Where a file can be read in two ways, the caller has to choose: a first line `id,name` may be a
 header or data, and the blank in `a, 1` may be data or padding. Single quotes stay part of a CSV value, and cause a
@@ -13,16 +14,18 @@ caller's consent (`FileLayout.allow_pickle`).
 from __future__ import annotations
 
 import csv
+import gzip
 import io
 import json
 import re
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from pathlib import PurePath
-from typing import Any, BinaryIO, Final, TypeAlias
+from typing import Any, BinaryIO, Final, TypeAlias, cast
 
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.admin.saved_names import ExpiringKey, QueueName, SettingsName
@@ -34,6 +37,7 @@ from raft_actors.recording.schema import DURABLE_KEYS
 
 INPUT_FORMATS: Final = ("csv", "json", "jsonl")
 SUFFIXES: Final = {".csv": "csv", ".tsv": "csv", ".json": "json", ".jsonl": "jsonl", ".ndjson": "jsonl"}
+GZIP_SUFFIX: Final = ".gz"
 UNPICKLED_PREFIXES: Final = (DURABLE_KEYS, "serve/records/", "serve/tasks/")
 """Durable actors and Serve's tasks keep pickles under these prefixes, inside values that look like plain data."""
 
@@ -73,7 +77,8 @@ class InputItem:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileLayout:
-    """The caller's description of a file, from the options of `raft-kv load`. All but the first two are for CSV."""
+    """The caller's description of a file, from the options of `raft-kv load`. All but the first two are for CSV,
+    and `columns` is for JSON too."""
 
     input_format: str | None
     """None if unknown; then the file must be a dump or a JSON array. A dump overrides this field."""
@@ -82,7 +87,7 @@ class FileLayout:
     delimiter: str | None = None
     """None: the one of `DELIMITERS` under which the header has the columns. Without a header, a comma."""
     columns: tuple[str, str] | None = None
-    """The header's names for the columns of keys and values. None: `COLUMNS`, in upper or lower case."""
+    """The names of the columns or fields with the keys and values. None: `COLUMNS`, which CSV may have in any case."""
     no_header: bool = False
     skip_lines: int = 0
     """Lines to ignore at the top."""
@@ -93,7 +98,7 @@ class FileLayout:
 
 def input_format_of(file_name: str) -> str | None:
     """Returns the format that the file's suffix indicates, or None for an unknown suffix."""
-    return SUFFIXES.get(PurePath(file_name).suffix.lower())
+    return SUFFIXES.get(PurePath(file_name.lower().removesuffix(GZIP_SUFFIX)).suffix)
 
 
 class FormatUnknown(RaftActorsError, ValueError):
@@ -105,7 +110,8 @@ class InputFile:
 
     def __init__(self, source: BinaryIO, layout: FileLayout, file_name: str) -> None:
         """`source` must be seekable. Raises `FormatUnknown`, and `BadLine` for a wrong header or no text."""
-        self._lines = _Lines(source, file_name)
+        self.is_packed = file_name.lower().endswith(GZIP_SUFFIX)
+        self._lines = _Lines(cast("BinaryIO", gzip.GzipFile(fileobj=source)) if self.is_packed else source, file_name)
         self._layout = layout
         with self._lines.naming_errors():
             if not (start := self._lines.start()):  # an export of no keys still has a header or brackets
@@ -158,9 +164,10 @@ class _Lines:
     """The text lines of a seekable binary file, and the place in it that messages name."""
 
     def __init__(self, source: BinaryIO, file_name: str) -> None:
-        encoding = json.detect_encoding(source.read(4))  # UTF-8, UTF-16 or UTF-32, with or without a byte order mark
-        self.text = io.TextIOWrapper(source, encoding, newline="")
         self.file_name = file_name
+        with self.naming_errors():
+            encoding = json.detect_encoding(source.read(4))  # UTF-8, -16 or -32, with or without a byte order mark
+        self.text = io.TextIOWrapper(source, encoding, newline="")
         self.rewind()
 
     def rewind(self) -> None:
@@ -197,8 +204,15 @@ class _Lines:
             yield
         except UnicodeDecodeError as failure:  # a whole block is decoded ahead of the lines
             number = self.number + len((failure.object[: failure.start] + b"?").splitlines())
-            why = f"the text is not {failure.encoding.upper()}: save the file as UTF-8, or convert it with iconv"
-            raise BadLine(f"{self.file_name}:{number}: {why}") from failure
+            raise BadLine(
+                f"{self.file_name}:{number}: the text is not {failure.encoding.upper()}: save the file as UTF-8, or "
+                "convert it with iconv. If it is compressed, unpack it first"
+            ) from failure
+        except (gzip.BadGzipFile, EOFError, zlib.error) as failure:
+            raise BadLine(
+                f"{self.file_name}: cannot unpack the file ({failure}): copy it again. If it is plain text, remove "
+                f"{GZIP_SUFFIX} from its name"
+            ) from failure
         except json.JSONDecodeError as failure:
             line = failure.doc[failure.pos - failure.colno + 1 : failure.pos + 40].partition("\n")[0]
             raise BadLine(
@@ -350,11 +364,26 @@ def _json_lines(lines: _Lines, *, pickles: bool = False) -> Iterator[object]:
     return (read_json(line.rstrip(BLANK), pickles=pickles) for line in lines if line.strip(BLANK))
 
 
-def _read_jsonl(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
-    return "JSON lines", (pair_of(found, lines.warn) for found in _json_lines(lines))
+def _json_pair(record: Any, lines: _Lines, columns: tuple[str, str] | None) -> tuple[str, object]:
+    """Returns a record's key and value. With `columns`, its other fields are ignored, as a CSV file's other columns."""
+    if columns is None:
+        return pair_of(record, lines.warn)
+    key_field, value_field = columns
+    if type(record) is not dict or key_field not in record or value_field not in record:
+        raise ValueError(
+            f"expected an object with the fields {key_field!r} and {value_field!r}, and found {record!r:.80}: correct "
+            "the record, or pass --columns with the names of its fields"
+        )
+    if type(key := record[key_field]) not in (str, int):
+        raise ValueError(f"a key must be a string or a whole number, and {key_field!r} is {key!r:.80}: correct it")
+    return str(key), record[value_field]
 
 
-def _read_json_array(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
+def _read_jsonl(lines: _Lines, layout: FileLayout) -> tuple[str, Pairs]:
+    return "JSON lines", (_json_pair(found, lines, layout.columns) for found in _json_lines(lines))
+
+
+def _read_json_array(lines: _Lines, layout: FileLayout) -> tuple[str, Pairs]:
     def pairs() -> Pairs:
         try:
             elements = read_json(lines.text.read())
@@ -363,12 +392,14 @@ def _read_json_array(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
             raise
         for number, element in enumerate(elements, 1):
             lines.place = f"{lines.file_name}, element {number}"
-            yield pair_of(element, lines.warn)
+            yield _json_pair(element, lines, layout.columns)
 
     return "a JSON array", pairs()
 
 
 def _read_dump(lines: _Lines, layout: FileLayout) -> tuple[str, Pairs]:
+    if layout.columns:
+        raise ValueError("a dump has no columns to choose from: leave out --columns")
     documents: Iterator[Any] = _json_lines(lines, pickles=layout.allow_pickle)
     header = next(documents)
     check_version(header)
