@@ -9,8 +9,8 @@ read and written back, even if Ray has sent it to another process in between.
 
 from __future__ import annotations
 
-import opcode
 import types
+from collections.abc import Iterator
 from functools import lru_cache
 from importlib.util import MAGIC_NUMBER
 from typing import Any, Final, NoReturn
@@ -23,9 +23,10 @@ _CODE, _CONSTANTS, _NAMES, _QUALNAME, _FREE_VARIABLES = 6, 7, 8, 12, 16
 """Positions among the arguments of `types.CodeType`."""
 _FOREIGN: Final = "the foreign code of a stub"
 _MAGIC_OF_3_14: Final = b"+\x0e\r\n"
-_PROLOGUE: Final = {
-    opcode.opmap[name] for name in ("MAKE_CELL", "COPY_FREE_VARS", "RETURN_GENERATOR", "POP_TOP", "EXTENDED_ARG")
-}
+_RESUME, _LOAD_CONST, _LOAD_SMALL_INT, _EXTENDED_ARG = 128, 82, 94, 69
+"""The numbers of these instructions in Python 3.14, whichever Python reads the code."""
+_PROLOGUE: Final = {97, 60, 34, 31, _EXTENDED_ARG}
+"""Likewise for MAKE_CELL, COPY_FREE_VARS, RETURN_GENERATOR and POP_TOP."""
 
 
 def reduce_code(code: Any) -> tuple[Any, ...]:
@@ -36,12 +37,8 @@ def reduce_code(code: Any) -> tuple[Any, ...]:
 
 
 def load_code(magic: bytes | None, *parts: Any) -> types.CodeType:
-    """Returns the code, or a stub if the code is foreign. `parts`: the arguments of `types.CodeType`.
-
-    Releases up to 3.2 stored no magic number, and ran on Python 3.11 to 3.14. All code begins with the instruction
-    RESUME, after a prologue, and only 3.14 among these versions gives that instruction 3.14's number."""
-    first = next((each for each in parts[_CODE][::2] if each not in _PROLOGUE), None)
-    if (magic or (_MAGIC_OF_3_14 if first == opcode.opmap["RESUME"] else None)) == MAGIC_NUMBER:
+    """Returns the code, or a stub if the code is foreign. `parts`: the arguments of `types.CodeType`."""
+    if _writer_of(magic, parts[_CODE]) == MAGIC_NUMBER:
         return types.CodeType(*parts)
     # cloudpickle stores a function with the global variables that its code reads, so the stub must seem to read them.
     nested = [name for each in parts[_CONSTANTS] if type(each) is types.CodeType for name in each.co_names]
@@ -54,6 +51,15 @@ def load_code(magic: bytes | None, *parts: Any) -> types.CodeType:
         co_name=parts[_QUALNAME].rpartition(".")[2],
         co_qualname=parts[_QUALNAME],
     )
+
+
+def _writer_of(magic: bytes | None, instructions: bytes) -> bytes | None:
+    """Returns the magic number of the Python that has compiled stored code; None for an unknown one before 3.14.
+
+    Releases up to 3.2 stored no magic number, and ran on Python 3.11 to 3.14. All code begins with the instruction
+    RESUME, after a prologue, and only 3.14 among these versions gives that instruction 3.14's number."""
+    first = next((each for each in instructions[::2] if each not in _PROLOGUE), None)
+    return magic or (_MAGIC_OF_3_14 if first == _RESUME else None)
 
 
 @lru_cache(256)
@@ -97,12 +103,26 @@ def is_foreign(function: object) -> bool:
 def vocabulary(code: types.CodeType) -> set[str]:
     """Returns the names and constants that the code uses. One source gives the same ones on most versions of Python."""
     if (foreign := _foreign_in(code)) is not None:
-        _magic, *parts = foreign
+        magic, *parts = foreign
         names, constants = parts[_NAMES], parts[_CONSTANTS]
+        if _writer_of(magic, parts[_CODE]) == _MAGIC_OF_3_14:
+            constants = list(_loaded_in_3_14(parts[_CODE], constants))
     else:
         names, constants = code.co_names, cpython.constants_of(code)
     found = [vocabulary(each) if type(each) is types.CodeType else {repr(each)} for each in constants]
     return {*names, *code.co_freevars}.union(*found) - {"None"}  # older code has None even if it does not use it
+
+
+def _loaded_in_3_14(instructions: bytes, constants: tuple[Any, ...]) -> Iterator[Any]:
+    """Yields the constants that code of Python 3.14 loads. Its table lacks small integers, and has unused constants."""
+    high = 0
+    for number, low in zip(instructions[::2], instructions[1::2], strict=True):
+        argument = high | low
+        high = argument << 8 if number == _EXTENDED_ARG else 0
+        if number == _LOAD_CONST:
+            yield constants[argument]
+        elif number == _LOAD_SMALL_INT:
+            yield argument
 
 
 def has_loaded_foreign_code() -> bool:

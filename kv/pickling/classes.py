@@ -80,18 +80,27 @@ def library() -> Any:
     return sys.modules.get("ray.cloudpickle", cloudpickle).cloudpickle
 
 
+def _with_private_names() -> Any:
+    """Returns `library`, whose private names the caller needs. Raises `UnsupportedEnvironment` if Ray's lacks one."""
+    if (found := library()) is not cloudpickle.cloudpickle:
+        from raft_actors.network.ray_internals import CLASS_IDS  # noqa: PLC0415 - it imports Ray
+
+        CLASS_IDS.require()
+    return found
+
+
 # -- naming -----------------------------------------------------------------------------------------------------------
 
 
 def is_importable(cls: type) -> bool:
     """Whether other processes can be expected to import the class. They cannot if it is the script's."""
-    return bool(library()._should_pickle_by_reference(cls))
+    return bool(_with_private_names()._should_pickle_by_reference(cls))
 
 
 def name_of(cls: type) -> ClassName:
     """Describes a class for `find`."""
     qualname, is_partial = _qualname_of(cls)
-    fields, tracker_id = _fields_in(_attributes(cls.__mro__)), library()._get_or_create_tracker_id(cls)
+    fields, tracker_id = _fields_in(_attributes(cls.__mro__)), _with_private_names()._get_or_create_tracker_id(cls)
     name = ClassName(cls.__module__, qualname, is_partial, fields, _ancestor(cls.__mro__[1:]), tracker_id)
     return name._replace(has_named_fields=is_pickled_by_position(cls))
 
@@ -339,13 +348,13 @@ def _is_replaced_by_slots(cls: type) -> bool:
 
 
 def _with_tracker_id(tracker_id: str) -> type | None:
-    cls: type | None = library()._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracker_id)
+    cls: type | None = _with_private_names()._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracker_id)
     return cls
 
 
 def _sent_by_value() -> list[type]:
     """The classes that either copy of cloudpickle has sent or received by value."""
-    copies = {library(), cloudpickle.cloudpickle}
+    copies = {_with_private_names(), cloudpickle.cloudpickle}
     living = (each() for copy in copies for each in copy._DYNAMIC_CLASS_TRACKER_BY_ID.valuerefs())
     return [each for each in living if isinstance(each, type)]
 
@@ -366,5 +375,5 @@ def complete_stand_in(cls: type, name: ClassName) -> None:
     with _LOCK:
         cls.__qualname__ = name.qualname
         if _with_tracker_id(name.tracker_id) is None:  # else another thread was first
-            library()._lookup_class_or_track(name.tracker_id, cls)
+            _with_private_names()._lookup_class_or_track(name.tracker_id, cls)
             _STAND_INS[cls] = not name.is_ambiguous

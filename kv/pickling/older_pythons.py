@@ -8,6 +8,7 @@ the attributes that a standard class has gained.
 from __future__ import annotations
 
 import annotationlib
+import dataclasses
 import itertools
 import pickle
 import sys
@@ -41,7 +42,17 @@ class _ForwardRef:
         self.__init__(state[1]["__forward_arg__"], module=state[1]["__forward_module__"])
 
 
-_REPLACED: Final = {("itertools", "cycle"): Cycle, ("typing", "ForwardRef"): _ForwardRef}
+def _class_of(marker: object) -> type:
+    """Stands for the private class of a marker of `dataclasses`, which Python 3.15 has dropped."""
+    return type("Marker", (), {"__new__": lambda _: marker})
+
+
+_REPLACED: Final = {
+    ("itertools", "cycle"): Cycle,
+    ("typing", "ForwardRef"): _ForwardRef,
+    ("dataclasses", "_MISSING_TYPE"): _class_of(dataclasses.MISSING),
+    ("dataclasses", "_KW_ONLY_TYPE"): _class_of(dataclasses.KW_ONLY),
+}
 
 
 def find(module: str, name: str, import_: Callable[[str, str], Any]) -> Any:

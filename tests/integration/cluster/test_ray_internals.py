@@ -27,6 +27,7 @@ from raft_actors.cluster.shipping import packages
 from raft_actors.core.types import MemberId
 from raft_actors.errors import StartFailed, UnsupportedEnvironment
 from raft_actors.kv.cli import demo_kills, doctor, ray_connection
+from raft_actors.kv.pickling import classes
 from raft_actors.network import cli_internals, local_ray_internals, serve_internals
 from raft_actors.network import ray_internals as internals
 from raft_actors.network.actors import connection, find_actor, result_of
@@ -103,6 +104,7 @@ def call_ray_in_a_task() -> None:
 
 USES: dict[internals.PrivateAPI, Callable[[], object]] = {
     internals.DRAINS: nodes.live_nodes,
+    internals.CLASS_IDS: lambda: classes.is_importable(Path),
     internals.LOG_FILES: internals.stderr_path,
     internals.HEAD_NODE: nodes.live_nodes,
     internals.IMPLICIT_RESOURCES: lambda: nodes.group_resource(STORE),
@@ -148,6 +150,7 @@ USES: dict[internals.PrivateAPI, Callable[[], object]] = {
 }
 """For each private API, a call that needs it."""
 RAISING = (
+    internals.CLASS_IDS,
     simulation_internals.SIMULATED_CALLS,
     actor_internals.CRASH_TESTS,
     internals.UPLOADS,

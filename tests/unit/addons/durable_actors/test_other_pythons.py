@@ -148,6 +148,23 @@ def test_a_factory_has_the_same_vocabulary_on_each_python(writer: str) -> None:
 
 
 @pytest.mark.parametrize(
+    "body",
+    [
+        *("8", "-1", "True", "''", "2 * 3", "[1, 2, 3]", "{'a': 0, 'b': 1}", "all(y > 1 for y in x)"),
+        "lambda: [0] * 3",
+        pytest.param(f"[x, {', '.join(f'x * {n}.5' for n in range(300))}]", id="300 constants"),
+    ],
+)
+def test_a_factory_keeps_its_vocabulary_on_the_next_python(body: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    code = eval(f"lambda: {body}").__code__
+    stored = kv.Client("jobs").encode(code)
+    monkeypatch.setattr(bytecode, "MAGIC_NUMBER", b"\xff\xff\r\n")
+    stub = kv.decode(stored)
+    assert stub != code
+    assert bytecode.vocabulary(stub) == bytecode.vocabulary(code) != set()
+
+
+@pytest.mark.parametrize(
     ("value", "other", "stored"),
     [
         (Path("/data/a") / "b", Path("/data/a"), "d86123f7f5fecafb24cff9169bb318c7="),  # Python 3.11

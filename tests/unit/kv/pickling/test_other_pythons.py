@@ -47,6 +47,15 @@ def again(value: Any) -> Any:
     return kv.decode(encode(value))
 
 
+@pytest.mark.parametrize("name", ["MISSING", "KW_ONLY"])
+def test_a_marker_of_dataclasses_loads_without_the_class_that_python_3_15_has_dropped(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stored = encode(getattr(dataclasses, name))
+    monkeypatch.delattr(dataclasses, f"_{name}_TYPE", raising=False)
+    assert kv.decode(stored) is getattr(dataclasses, name)
+
+
 @pytest.mark.parametrize("writer", ALL)
 def test_a_dataclass_works_without_its_class(writer: str) -> None:
     job = read(writer, "dataclass")
