@@ -301,7 +301,7 @@ def compare_command(one: Path, other: Path, output: str, by: tuple[str, ...], sp
         _warn_about(run, f"{path}: ")
     if output == "table":
         table = table if spans else wording.as_called(table)
-        click.echo(_text(table.drop(columns=["outage", "runs"]), "The two runs have no kind of operation in common."))
+        click.echo(_text(table.drop(columns=["outage", "runs"]), "The two runs have no operations."))
         for outage in table["outage"].dropna().unique():
             echo(f"Note that {outage}.")
         if len(table) and not all(run.meta.get("simulated") for run in runs.values()):

@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import Future, ProcessPoolExecutor
 from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -36,6 +36,8 @@ from tests.support.measuring.figures import Figure
 
 PUTS: Final = 1000
 DRAWS: Final = 200
+OUTAGE_TIMEOUT_S: Final = 0.9
+"""About as long as a failover, so that a kill fails no put in some runs, and dozens in others."""
 WIDTHS: Final = {"one run": {"p50": 8, "p90": 11, "p99": 37}, "five seeds": {"p50": 3, "p90": 6, "p99": 20}}
 """The median widths, in % of the value, on the runs with which the method was chosen. An interval may be a quarter
 wider. The conditions' widths differ by up to a hundred times, so their median varies with the load."""
@@ -49,6 +51,8 @@ class Condition(NamedTuple):
     per_s: float | None = None
     """Of all clients together. None: the client waits for each answer."""
     durations: Durations | None = None
+    kill_at_s: float | None = None
+    """When the leader is killed. Each put then has a timeout of `OUTAGE_TIMEOUT_S`."""
 
 
 CONDITIONS: Final = {
@@ -57,24 +61,31 @@ CONDITIONS: Final = {
     "5 % loss": Condition(0.05, 1, 100),
     "10 % loss": Condition(0.1, 8, 200),
     "slow disks": Condition(per_s=100, durations=Durations(disk_ms=(10, 40))),
+    "an outage": Condition(per_s=100, kill_at_s=5),
 }
 
 
 def _puts(condition: Condition, seed: int, *, requests_only: bool) -> pd.DataFrame:
+    limit: dict[str, Any] = {} if condition.kill_at_s is None else {"timeout_s": OUTAGE_TIMEOUT_S}
+
     async def load(store: Any, chance: Random) -> None:
         for number in range(PUTS // condition.clients):
             if condition.per_s is None:
                 await store.aio.put("k", number)
             else:
                 await asyncio.sleep(chance.expovariate(condition.per_s / condition.clients))
-                store.submit_put("k", number)
+                store.submit_put("k", number, **limit).add_done_callback(Future.exception)  # a failure is expected
 
     with simulate(seed=seed, durations=condition.durations) as sim:
         stores = [sim.connect(f"client-{number}") for number in range(condition.clients)]
         for store in stores:
             store.get("k")  # finds the leader
         sim.faults.drop(request=condition.loss, reply=None if requests_only else condition.loss)
-        sim.gather(*(sim.spawn(load(store, Random(f"{seed} {number}"))) for number, store in enumerate(stores)))
+        loads = [sim.spawn(load(store, Random(f"{seed} {number}"))) for number, store in enumerate(stores)]
+        if condition.kill_at_s is not None:
+            sim.sleep(condition.kill_at_s)
+            sim.faults.kill("leader")
+        sim.gather(*loads)
         sim.sleep(2)
     return sim.run.ops.loc[sim.run.ops["op"] == "put", COLUMNS]
 
@@ -96,13 +107,21 @@ def run_intervals(seeds: Sequence[int], say: Callable[[str], None], *, requests_
     sweeps = [analysis.summary(ops[ops["run"].isin(each[:RUNS_MIN])], "condition") for each in draws]
     yield from _coverage("five seeds", pd.concat(sweeps), truth)
 
-    claims, found = [], []
+    claims, found, failure_claims = [], [], []
     for each in draws:
         one, other = (ops[ops["run"].isin(half)] for half in (each[:RUNS_MIN], each[RUNS_MIN:]))
         verdicts = analysis.compare(one, other, by="condition")[["verdict", "failure_verdict"]]
         claims.append(verdicts.isin(DIFFERENCES).any(axis=None))
         table = analysis.compare(one, other.assign(latency_ms=1.2 * other["latency_ms"]), by="condition")
         found.append(table[table["quantile"] == 0.5].set_index("condition")["verdict"] == "slower")
+        verdicts = analysis.compare(*(side[side["condition"] == "an outage"] for side in (one, other)))
+        failure_claims.append(verdicts["failure_verdict"].isin(DIFFERENCES).any())
+    yield Figure(
+        name="equal outages: tables that claim more or fewer failures",
+        value=_percent(failure_claims),
+        unit="%",
+        at_most=5,
+    )
     yield Figure(name="equal sweeps: tables that claim a difference", value=_percent(claims), unit="%", at_most=5)
     yield Figure(name="latencies 1.2 times as long: p50 rows that say so", value=_percent(found), unit="%", at_least=95)
     for name in CONDITIONS:

@@ -50,9 +50,8 @@ from raft_actors.analysis.plots.time_axis import end_ns
 from raft_actors.analysis.plots.violation import timeline_of
 from raft_actors.analysis.run import Run, origin_of, processes_of, with_cache
 from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, call_times, host_deaths
-from raft_actors.analysis.stats.comparison import compare
+from raft_actors.analysis.stats.comparison import ONLY_IN, compare
 from raft_actors.analysis.stats.disturbances import WARNING, stalls
-from raft_actors.analysis.stats.failures import is_failure
 from raft_actors.analysis.stats.faults import NO_FAULT, fault_sets, program_ops
 from raft_actors.analysis.stats.member_changes import with_changes
 from raft_actors.analysis.stats.outages import distributions, leader_gaps, unavailability
@@ -146,7 +145,7 @@ TONES: Final[dict[str, Literal["good", "bad", "open"]]] = {
     "fewer failures": "good",
     "faster": "good",
 }
-"""The tone of each verdict of `compare`, except "no change"."""
+"""The tone of each verdict of `compare`, except "no change" and those of `ONLY_IN`."""
 
 
 @checked()
@@ -405,12 +404,9 @@ def write_comparison(one: Run, other: Run, path: str | Path) -> None:
     one, other = with_cache(require_run(one)), with_cache(require_run(other))
     runs = {"one": one, "other": other}
     differences = as_called(compare(one, other))
-    findings = list(_differences(differences))
-    for name, run in runs.items():
-        if len(unmatched := as_called(run.ops).loc[lambda ops: ~ops["op"].isin(differences["op"])]):
-            kinds, failed = ", ".join(unmatched["op"].unique()), percent(is_failure(unmatched).mean())
-            findings.append(Finding("open", f"Not compared: only run {name} has {kinds}, of which {failed} failed."))
-    if differences.empty:
+    named, is_compared = _with_steps(differences), ~differences["verdict"].isin(ONLY_IN.values())
+    findings = [*_differences(named[is_compared]), *_not_compared(named)]
+    if not is_compared.any():
         findings.append(Finding("open", "The runs have no kind of operation in common."))
     if not findings:
         findings = [Finding("good", "No difference: the runs agree in latency and in the share of failures.")]
@@ -433,10 +429,21 @@ def write_comparison(one: Run, other: Run, path: str | Path) -> None:
     write_page(path, " against ".join(names), "; ".join(map(conditions, runs.values())), parts)
 
 
+def _with_steps(differences: pd.DataFrame) -> pd.DataFrame:
+    """Adds a sweep's step to each operation's name: "put under “drop request=0.1”"."""
+    steps = " under “" + differences["fault"].astype(str) + "”" if "fault" in differences else ""
+    return differences.assign(op=differences["op"].astype(str) + steps)
+
+
+def _not_compared(differences: pd.DataFrame) -> Iterator[Finding]:
+    for name, verdict in ONLY_IN.items():
+        for row in differences[differences["verdict"] == verdict].drop_duplicates("op").to_dict("records"):
+            failed = percent(row[f"{name}_failed_share"])
+            yield Finding("open", f"Not compared: only run {name} has {row['op']}, of which {failed} failed.")
+
+
 def _differences(differences: pd.DataFrame) -> Iterator[Finding]:
     """Yields a sentence for each verdict other than "no change": first those on failures, then those on latency."""
-    steps = " under “" + differences["fault"].astype(str) + "”" if "fault" in differences else ""
-    differences = differences.assign(op=differences["op"].astype(str) + steps)
     for row in differences.drop_duplicates("op").to_dict("records"):
         if (verdict := row["failure_verdict"]) != "no change":
             change = f"from {percent(row['one_failed_share'])} to {percent(row['other_failed_share'])}"

@@ -56,6 +56,8 @@ LATENCY_MS_MIN: Final = 1e-6
 """A latency of 0 has no logarithm, and counts as one tick of the run's clock."""
 COLUMNS: Final = ("quantile", "one_ms", "other_ms", "ratio", "low", "high", "verdict")
 FAILURE_COLUMNS: Final = ("one_failed_share", "other_failed_share", "failure_verdict")
+ONLY_IN: Final = {"one": "only in one", "other": "only in other"}
+"""The verdict on a group that only this side has."""
 
 
 @checked(quantiles=each(SHARE))
@@ -66,7 +68,7 @@ def compare(
     by: str | Sequence[str] | None = None,
     quantiles: Sequence[float] = QUANTILES,
 ) -> pd.DataFrame:
-    """Compares latency and failures: a row per quantile and per value of `by` that both runs have.
+    """Compares latency and failures: a row per quantile and per value of `by`.
 
     A failure ranks as slower than every answer. A rejection such as a version mismatch is an answer.
 
@@ -81,6 +83,8 @@ def compare(
     - "cannot tell": the interval is wider, or reaches into the failures. Record longer runs.
     - "too short": a run is too short for this quantile to have an interval in `summary`.
     - "outage": replaces the last two if outages have raised the quantile in one run only, beyond the other run's.
+    - "only in one" or "only in other": the other side has no such operations, and its columns are NaN. This is the
+      failure_verdict too.
 
     outage: describes the outages that have raised the quantile by more than the factor of "no change", as in "run other
     had an outage of 685 ms at 6.1 s, after “kill member 0”"; else null. The fault is named only for a whole run.
@@ -89,7 +93,8 @@ def compare(
     them: "more failures", "fewer failures", "no change" (within a factor of 1.25, or none at all), or "cannot tell".
 
     runs: the number of runs on the side that has fewer. Below five, a verdict holds only for these very runs, because
-    runs on Ray also differ by chance. To judge a change, pass five runs or more of each side, joined by `concat`.
+    runs also differ by chance, as in whether an outage makes operations fail. To judge a change, pass five runs or more
+    of each side, joined by `concat`.
 
     Args:
         one: The baseline: a run, its `ops`, or those of several runs from `concat`.
@@ -107,14 +112,19 @@ def compare(
     by = ["op", "fault"] if are_sweeps else "op" if by is None else by
     by = list(dict.fromkeys([by] if isinstance(by, str) else by))
     ones, others = _samples(one, by, quantiles), _samples(other, by, quantiles)
-    keys = sorted(ones, key=lambda key: are_sweeps and NO_FAULT in key)  # a sweep's warm-up is no step, and comes last
-    pairs = {key: (ones[key], others[key]) for key in keys if key in others}
+    # A sweep's warm-up is no step, and comes last.
+    keys = sorted(ones | others, key=lambda key: are_sweeps and NO_FAULT in key)
+    pairs = {key: (ones[key], others[key]) for key in keys if key in ones and key in others}
     # All tests of the table share the significance level equally.
     test_count = sum(all(each.has_bounds(share) for each in pair) for pair in pairs.values() for share in quantiles)
     test_count += sum(any(each.failed_share for each in pair) for pair in pairs.values())
     errors = ERRORS / max(1, test_count)
     rows = []
-    for key, (first, second) in pairs.items():
+    for key in keys:
+        if key not in pairs:
+            rows += [(*key, share, *_one_sided(ones.get(key), others.get(key), share)) for share in quantiles]
+            continue
+        first, second = pairs[key]
         failure_verdict = _compare_failures(first, second, errors)
         for share in quantiles:
             latency = _compare_quantile(first, second, share, errors, failure_verdict)
@@ -126,6 +136,16 @@ def compare(
             failures = first.failed_share, second.failed_share, failure_verdict
             rows.append((*key, share, *latency, *failures, outage or None, min(first.run_count, second.run_count)))
     return pd.DataFrame(rows, columns=[*by, *COLUMNS, *FAILURE_COLUMNS, "outage", "runs"]).astype({"outage": "string"})
+
+
+def _one_sided(one: _Sample | None, other: _Sample | None, share: float) -> tuple[Any, ...]:
+    """Returns the columns from one_ms on, for a group that only one side has."""
+    verdict = ONLY_IN["other" if one is None else "one"]
+    ms = (
+        math.nan if each is None or each.quantile(share) == math.inf else each.quantile(share) for each in (one, other)
+    )
+    failed_shares = (math.nan if each is None else each.failed_share for each in (one, other))
+    return *ms, math.nan, math.nan, math.nan, verdict, *failed_shares, verdict, None, 0
 
 
 def _are_sweeps(*sources: Run | pd.DataFrame) -> bool:
@@ -195,14 +215,17 @@ def _compare_failures(one: _Sample, other: _Sample, errors: float) -> str:
     """Tests whether chance explains the difference between the shares of failures.
 
     An outage makes many operations fail together, so the binomial standard error can be too small. The test therefore
-    also uses the variance between the blocks of the run with fewer failures. The worse run's variance is not used,
-    because a long outage would widen the confidence interval enough to hide that outage.
+    also uses the variance between the blocks of each side. Whole runs differ by chance in how many operations an outage
+    fails, so the worse side's variance counts if its blocks are runs. Within a single run it does not: a long outage
+    would widen the confidence interval enough to hide itself. The better side's variance then stands for both.
     """
     better, worse = sorted((one, other), key=lambda each: each.failed_share)
     pooled = (one.failed_share * one.size + other.failed_share * other.size) / (one.size + other.size)
     error_if_independent = math.sqrt(pooled * (1 - pooled) * (1 / one.size + 1 / other.size))
-    critical_value = student(errors, better.block_count - 1)
-    margin = critical_value * max(error_if_independent, math.sqrt(2) * better.failed_share_error)
+    scattered = worse if worse.run_count >= RUNS_MIN else better
+    critical_value = student(errors, min(better.block_count, scattered.block_count) - 1)
+    error_of_blocks = math.hypot(better.failed_share_error, scattered.failed_share_error)
+    margin = critical_value * max(error_if_independent, error_of_blocks)
     if worse.failed_share - margin > better.failed_share:
         return "more failures" if worse is other else "fewer failures"
     return "no change" if worse.failed_share + margin <= TOLERANCE * better.failed_share else "cannot tell"

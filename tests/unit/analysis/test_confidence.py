@@ -93,6 +93,35 @@ def test_five_runs_tell_a_change_from_the_scatter_between_runs() -> None:
     assert judged(one, other.assign(latency_ms=1.3 * other["latency_ms"])) == ["slower", 5]
 
 
+def with_outages(*failure_counts: int) -> pd.DataFrame:
+    """A run of 600 puts for each count, in which that many puts in a row fail."""
+    is_lost = [(np.arange(600) >= 200) & (np.arange(600) < 200 + count) for count in failure_counts]
+    return pd.concat(frame(np.where(each, math.inf, scattered(600, run)), run=run) for run, each in enumerate(is_lost))
+
+
+@pytest.mark.parametrize(
+    ("failure_counts", "verdicts"),
+    [((0, 40, 0, 0, 30), ["cannot tell"] * 2), ((30, 40, 25, 35, 30), ["more failures", "fewer failures"])],
+    ids=["in two runs", "in every run"],
+)
+def test_five_runs_tell_more_failures_from_a_chance_outage(
+    failure_counts: tuple[int, ...], verdicts: list[str]
+) -> None:
+    calm, hit = with_outages(0, 0, 0, 0, 0), with_outages(*failure_counts)
+    assert [analysis.compare(*pair)["failure_verdict"][0] for pair in ((calm, hit), (hit, calm))] == verdicts
+
+
+def test_an_operation_that_only_one_side_has_gets_its_rows() -> None:
+    puts, gets, adds = frame(np.ones(200)), frame(np.full(200, 2.0), op="get"), frame(np.full(200, math.inf), op="add")
+    found = analysis.compare(pd.concat([puts, gets]), pd.concat([puts, adds]), quantiles=[0.5]).set_index("op")
+    shown = found[["one_ms", "other_ms", "verdict", "one_failed_share", "other_failed_share"]].fillna(-1)
+    assert shown.T.to_dict("list") == {
+        "get": [2, -1, "only in one", 0, -1],
+        "put": [1, 1, "no change", 0, 0],
+        "add": [-1, -1, "only in other", -1, 1],
+    }
+
+
 def test_tables_for_people_show_an_interval_beside_its_percentile() -> None:
     found = analysis.summary(frame(scattered(200)))
     interval = "[{}, {}]".format(*map(wording.number, found.loc[0, ["p50_low_ms", "p50_high_ms"]]))

@@ -425,8 +425,8 @@ class TestCompare:
         assert found["verdict"].tolist() == ["slower", "too short"]
         assert found[["one_ms", "other_ms", "ratio", "low", "high"]].isna().all(axis=1).tolist() == [False, True]
 
-    def test_runs_that_have_nothing_in_common_have_no_rows(self) -> None:
-        found = analysis.compare(run_of([]), self.runs(1))
+    def test_runs_without_operations_have_no_rows(self) -> None:
+        found = analysis.compare(run_of([]), run_of([]))
         assert found.empty
         assert list(found.columns) == list(analysis.compare(self.runs(1), self.runs(1)).columns)
 
