@@ -1,7 +1,7 @@
 """Answers the two questions at the top of a run's report: was anything lost, and was anything slow?
 
-Each answer is a headline and the facts behind it. A good headline about losses needs writes that were read again
-(checker/read_back.py), and claims no more than those. Whatever the run cannot show is one of the facts.
+Each answer is a headline and the facts behind it. A good headline about losses needs each key to have been read
+after its last write (checker/read_back.py). Whatever the run cannot show is one of the facts.
 """
 
 from __future__ import annotations
@@ -104,6 +104,7 @@ def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
     commits = writes[writes["key"].str.startswith(HEADS) & (writes["version"] > 0)]
     last_writes = writes[~writes["key"].str.startswith(DURABLE_KEYS)].drop_duplicates("key", keep="last")
     last_writes = last_writes[last_writes["version"] > 0]
+    is_read_again = pd.concat([last_writes, commits.drop_duplicates("key", keep="last")])["is_found"]
     if verdict.judgement is Judgement.ILLEGAL:
         headline = Finding("bad", "Yes. The store lost or mixed up acknowledged writes.")
     elif count := int(unconfirmed_calls(run).sum()):
@@ -116,8 +117,11 @@ def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
         headline = Finding("open", "The run cannot tell: nothing that was written was read again.")
     elif verdict.judgement is Judgement.UNKNOWN or not loaded["is_found"].all():
         headline = Finding("open", "The run cannot tell: the check is incomplete.")
+    elif not is_read_again.all():
+        unread = f"{(~is_read_again).sum():,} of {counted(len(is_read_again), 'key')}"
+        headline = Finding("open", f"No loss was found, but nothing confirms the last write of {unread}.")
     else:
-        headline = Finding("good", "No loss was found in what was read again.")
+        headline = Finding("good", "No loss was found: every key was read again after its last write.")
     reasons = [f"{each[:1].upper()}{each[1:]}." for each in dict.fromkeys([*verdict.reasons, *run.gaps])]
     facts = [headline, Finding("bad", reasons.pop(0))] if headline.tone == "bad" else [headline]
     for rows, what in (

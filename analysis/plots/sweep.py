@@ -11,12 +11,13 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, islice, pairwise
 from textwrap import fill, shorten
 from typing import Any, Final, NamedTuple
 
 import pandas as pd
 from matplotlib.axes import Axes
+from matplotlib.collections import LineCollection
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.patheffects import withStroke
@@ -46,6 +47,9 @@ DRAWN: Final = ("p50_ms", "p90_ms", "p99_ms")
 DASHES: Final[tuple[Any, ...]] = ("-", "--", ":")
 """The line of each quantile, where the colours tell the series apart."""
 ARROW: Final = r"$\uparrow$"
+UNBOUNDED: Final = "no confidence\ninterval"
+FAINT: Final = 0.3
+"""The opacity of the line to a point without a confidence interval."""
 LEGEND_CHARACTERS: Final = 26
 TITLE_CHARACTERS: Final = 110
 POOLED: Final = ("op", "status", "t_invoke", "t_return", "latency_ms", "server", "term", "error", "marked")
@@ -72,9 +76,9 @@ def plot_sweep(run: Run | pd.DataFrame, parameter: str | None = None, *, ax: Axe
     """Plots p50, p90 and p99 of the latency, and the share of failures, against a parameter of the faults or steps.
 
     The numbers are those of `summary(run, by="fault")`. So a failure ranks as slower than every answer, and a quantile
-    among the failures has an arrow at the top instead of a point. A band is the 95 % confidence interval, and has a gap
-    where the data give none. The time without the fault is drawn at 0. If a whole run is passed, a step with a
-    `warning` is shaded, and its evidence is written below.
+    among the failures has an arrow at the top instead of a point. A band is the 95 % confidence interval. Where the
+    data give none, the band has a gap, the point is hollow, and the line to it is faint. The time without the fault is
+    drawn at 0. If a whole run is passed, a step with a `warning` is shaded, and its evidence is written below.
 
     Steps are comparable only with the same target and under the same other faults. Each series of comparable steps gets
     its own colour. The title counts the operations that are in no series.
@@ -367,12 +371,12 @@ def _short(label: str) -> str:
 
 def _draw_latencies(axes: Axes, series: Mapping[str, pd.DataFrame], parameter: str) -> None:
     """A lone series has a colour for each quantile, and its numbers. Else a colour tells the series apart."""
-    is_alone, has_arrows, bands = len(series) == 1, False, []
+    is_alone, has_arrows, has_hollow_points, bands = len(series) == 1, False, False, []
     for steps, series_colour in zip(series.values(), SERIES, strict=False):
         values = steps[parameter]
         for position, column in enumerate(DRAWN):
             colour, dashes = (SERIES[position], "-") if is_alone else (series_colour, DASHES[position])
-            axes.plot(values, steps[column], color=colour, marker=MARKERS[position], linestyle=dashes, zorder=4)
+            has_hollow_points |= _draw_curve(axes, steps, parameter, column, colour, MARKERS[position], dashes)
             bands.append((steps, column, colour))
             if is_alone and len(steps) <= LABELLED_STEPS_MAX:
                 _write_numbers(axes, steps[[parameter, column]].dropna(), colour, position)
@@ -394,10 +398,23 @@ def _draw_latencies(axes: Axes, series: Mapping[str, pd.DataFrame], parameter: s
     shades = [Patch(color=SHADES[warning], label=warning) for warning in warnings]
     if any(steps[bound_columns(column)[0]].count() for steps, column, _ in bands):
         shades.insert(0, Patch(color="#666666", label="95 % confidence\ninterval", **BAND))
-    entries = [*_legend_entries(list(series), has_arrows), *shades]
+    entries = [*_legend_entries(list(series), has_arrows, has_hollow_points), *shades]
     axes.legend(handles=entries, loc="upper left", bbox_to_anchor=(1.01, 1), frameon=False, fontsize=9)
     axes.grid(color="#000000", alpha=0.08)
     axes.tick_params(labelbottom=False)
+
+
+def _draw_curve(
+    axes: Axes, steps: pd.DataFrame, parameter: str, column: str, colour: str, marker: str, dashes: Any
+) -> bool:
+    """Draws one quantile of a series. Returns whether a point has no interval, and so is hollow."""
+    points, is_bounded = steps[[parameter, column]].to_numpy("float64"), steps[bound_columns(column)[0]].notna()
+    axes.plot(*points.T, color=colour, linestyle=dashes, alpha=FAINT, zorder=3)
+    firm = [points[at : at + 2] for at, ends in enumerate(pairwise(is_bounded)) if all(ends)]
+    axes.add_collection(LineCollection(firm, color=colour, linestyle=dashes, zorder=3), autolim=False)
+    faces = [colour if each else "white" for each in is_bounded]
+    axes.scatter(*points.T, marker=marker, facecolor=faces, edgecolor=colour, zorder=4)
+    return bool((steps[column].notna() & ~is_bounded).any())
 
 
 def _draw_band(axes: Axes, steps: pd.DataFrame, parameter: str, column: str, colour: str) -> None:
@@ -416,7 +433,7 @@ def _write_numbers(axes: Axes, points: pd.DataFrame, colour: str, position: int)
         axes.annotate(number(ms), (value, ms), offset_pt, path_effects=[HALO], zorder=5, **style)
 
 
-def _legend_entries(labels: list[str], has_arrows: bool) -> list[Line2D]:
+def _legend_entries(labels: list[str], has_arrows: bool, has_hollow_points: bool) -> list[Line2D]:
     entry, entries = partial(Line2D, [], []), []
     if len(labels) > 1:
         for label, colour in zip(labels, SERIES, strict=False):
@@ -427,6 +444,8 @@ def _legend_entries(labels: list[str], has_arrows: bool) -> list[Line2D]:
         entries.append(
             entry(color=colour, marker=MARKERS[position], linestyle=dashes, label=column.removesuffix("_ms"))
         )
+    if has_hollow_points:
+        entries.append(entry(color="#666666", marker="o", markerfacecolor="white", linestyle="", label=UNBOUNDED))
     if has_arrows:
         entries.append(entry(color="#000000", marker=ARROW, linestyle="", label="among the\nfailures"))
     return entries

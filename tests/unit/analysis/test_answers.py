@@ -18,7 +18,7 @@ HEAD = ".durable/heads/cart"
 X = "str:1:" + 32 * "0"
 """The fingerprint of every value."""
 CART = {"key": "cart", "class_name": "Cart", "process": "1"}
-NO_LOSS, NO_READS, INCOMPLETE = "No loss was found in", "The run cannot tell: nothing", "The run cannot tell: the check"
+NO_LOSS, NO_READS, INCOMPLETE = "No loss was found", "The run cannot tell: nothing", "The run cannot tell: the check"
 
 
 def op(at_s: float, name: str, took_s: float = 0.01, **columns: Any) -> dict[str, Any]:
@@ -66,6 +66,24 @@ def lost(run: analysis.Run) -> list[str]:
 )
 def test_only_a_write_that_was_seen_again_is_evidence(ops: list[dict[str, Any]], headline: str) -> None:
     assert lost(run_of(ops))[0].startswith(headline)
+
+
+@pytest.mark.parametrize(
+    ("others", "tone", "end"),
+    [
+        ([], "good", "every key was read again after its last write."),
+        ([put(3, "b", 2)], "open", "the last write of 1 of 2 keys."),
+        ([put(3, "b", 2), get(4, "b", 2)], "good", "every key was read again after its last write."),
+        ([commit(3, 2, 0), commit(4, 3, 2)], "open", "the last write of 1 of 2 keys."),
+        ([commit(3, 2, 0), commit(4, 3, 2), get(5, HEAD, 3)], "good", "every key was read again after its last write."),
+    ],
+)
+def test_the_answer_is_green_only_if_every_key_was_read_again(
+    others: list[dict[str, Any]], tone: str, end: str
+) -> None:
+    run = run_of([put(1, "a", 1), get(2, "a", 1), *others])
+    headline = was_anything_lost(run, analysis.check_run(run))[0]
+    assert (headline.tone, headline.text[-len(end) :]) == (tone, end)
 
 
 def test_the_answer_counts_the_keys_that_nobody_read() -> None:

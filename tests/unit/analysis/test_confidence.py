@@ -8,13 +8,16 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import pytest
+from matplotlib.collections import LineCollection, PathCollection
+from matplotlib.figure import Figure
 
 from raft_actors import analysis
 from raft_actors.analysis import wording
 from raft_actors.analysis.plots.page import table
 from raft_actors.analysis.stats.confidence import student
+from raft_actors.analysis.stats.faults import add_fault_columns
 from raft_actors.analysis.stats.summary import BOUNDS
-from tests.support.analysis.runs import S
+from tests.support.analysis.runs import S, legend_of, op, run_of
 
 
 def frame(latencies_ms: Any, seconds: float = 10, **columns: Any) -> pd.DataFrame:
@@ -120,6 +123,20 @@ def test_an_operation_that_only_one_side_has_gets_its_rows() -> None:
         "put": [1, 1, "no change", 0, 0],
         "add": [-1, -1, "only in other", -1, 1],
     }
+
+
+@pytest.mark.parametrize("last_s", [10, 2])
+def test_a_sweep_marks_the_points_that_have_no_interval(last_s: int) -> None:
+    puts = [[op(seconds * at / 1000, ms) for at, ms in enumerate(scattered(1000))] for seconds in (10, 10, last_s)]
+    runs = dict(enumerate(map(run_of, puts)))
+    for run in runs.values():
+        add_fault_columns(run)
+    axes = analysis.plot_sweep(analysis.concat(runs, names=["size"]), ax=Figure().subplots())
+    points = next(each for each in axes.collections if isinstance(each, PathCollection))
+    firm = next(each for each in axes.collections if isinstance(each, LineCollection))
+    is_short = last_s < 5
+    assert (np.asarray(points.get_facecolor()) == 1).all(axis=1).tolist() == [False, False, is_short]
+    assert (len(firm.get_segments()), "no confidence\ninterval" in legend_of(axes)) == (2 - is_short, is_short)
 
 
 def test_tables_for_people_show_an_interval_beside_its_percentile() -> None:

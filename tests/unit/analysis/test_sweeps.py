@@ -189,7 +189,7 @@ class TestTheFigure:
             [(0, 1), (5, 2), (9, 3)],
             [(0, 1), (5, 4), (9, 5)],
         ]
-        assert legend_of(axes) == ["delay_dst=0", "delay_dst=1", "p99", "p90", "p50"]
+        assert legend_of(axes) == ["delay_dst=0", "delay_dst=1", "p99", "p90", "p50", "no confidence\ninterval"]
         assert "left out" not in axes.get_title("left")
 
     def test_the_users_own_names_of_faults_change_no_point(self, sweep: Run) -> None:
