@@ -55,7 +55,14 @@ from raft_actors.analysis.stats.gaps import end_of, gaps_of_run
 from raft_actors.analysis.stats.replication import TOGETHER_NS, replication_lag, snapshots
 from raft_actors.analysis.stats.roles import ABSENT, SILENT_NS, spans_of
 from raft_actors.analysis.stats.seeds import SEED
-from raft_actors.analysis.stats.series import QUANTILES, ecdf, edges_at_faults, percentiles_between, rate_between
+from raft_actors.analysis.stats.series import (
+    QUANTILES,
+    ecdf,
+    edges_at_faults,
+    percentiles_between,
+    rate_between,
+    window_for,
+)
 from raft_actors.analysis.stats.summary import group_names, grouped_ops
 from raft_actors.analysis.terminal import printable
 from raft_actors.analysis.wording import as_called, counted, duration, kinds_of, percent, simulated
@@ -153,10 +160,11 @@ def overview(run: Run) -> Figure:
         run: A run, from `load_run`.
     """
     has_snapshots = len(snapshots(require_run(run))) > 0
+    plots: list[Callable[..., Axes]] = [partial(plot_rate, window=window_for(run)), plot_latency]
     if has_one_member(run) and not has_snapshots:
-        return _stacked(run, [plot_rate, plot_latency], [2.2, 3.6])
+        return _stacked(run, plots, [2.2, 3.6])
     lanes = max(3, run.events["member"].nunique())
-    return _stacked(run, [plot_rate, plot_latency, plot_members], [2.2, 3.6, (0.6 if has_snapshots else 0.4) * lanes])
+    return _stacked(run, [*plots, plot_members], [2.2, 3.6, (0.6 if has_snapshots else 0.4) * lanes])
 
 
 def has_one_member(run: Run) -> bool:
@@ -243,7 +251,7 @@ def plot_rate(run: Run, window: str = "1s", *, frame: str = "ops", ax: Axes | No
 
     Args:
         run: A run, from `load_run`.
-        window: Length of a window, as pandas writes it: "1s", "100ms".
+        window: Length of a window, as pandas writes it: "1s", "100ms". Over a million windows raise `ConfigError`.
         frame: Which frame to draw: "ops" or "spans".
         ax: The axes to draw on; by default those of a new pyplot figure.
 
@@ -330,7 +338,7 @@ def plot_percentiles(run: Run, window: str = "1s", *, frame: str = "ops", ax: Ax
 
     Args:
         run: A run, from `load_run`.
-        window: Length of a window, as pandas writes it: "1s", "100ms".
+        window: Length of a window, as pandas writes it: "1s", "100ms". Over a million windows raise `ConfigError`.
         frame: Which frame to draw: "ops" or "spans".
         ax: The axes to draw on; by default those of a new pyplot figure.
 

@@ -64,6 +64,7 @@ from raft_actors.analysis.stats.parts import (
     slowest_spans,
 )
 from raft_actors.analysis.stats.replication import elections, rpc_latency, snapshots
+from raft_actors.analysis.stats.series import window_for
 from raft_actors.analysis.stats.summary import BOUNDS, QUANTILES, summary
 from raft_actors.analysis.wording import (
     OTHER_PROGRAMS,
@@ -305,7 +306,7 @@ def _store(run: Run, timeline: str) -> Iterator[str]:
     yield table("Operations that load and save durable actors", _by_op(run, run.ops[of_actors]), OPERATIONS_NOTE)
     yield table("Operations by phase", summary(run, "phase"), PHASES_NOTE) if len(faults) else ""
     if len(run.ops):
-        yield picture("Latency by quantile", plot_percentiles(run).figure)
+        yield picture("Latency by quantile", plot_percentiles(run, window_for(run)).figure)
         yield picture("How rare the slow operations were", plot_tail(run, "fault" if is_sweep else "op").figure)
     if not has_one_member(run):
         gaps = leader_gaps(run)

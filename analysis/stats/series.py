@@ -7,6 +7,7 @@ average the quantiles of several windows: recompute them from the operations.
 
 from __future__ import annotations
 
+import math
 from bisect import bisect
 from collections.abc import Sequence
 from itertools import pairwise
@@ -22,9 +23,12 @@ from raft_actors.analysis.stats.failures import is_answered, is_failure, ranked_
 from raft_actors.analysis.stats.gaps import Outage, end_of
 from raft_actors.analysis.stats.summary import group_names, grouped_ops, quantiles_by
 from raft_actors.common.checks import SHARE, checked, each
+from raft_actors.errors import ConfigError
 
 QUANTILES: Final = (0.5, 0.9, 0.99, 0.999)
 TIMES: Final = ("t_invoke", "t_return", "time")
+WINDOWS_MAX: Final = 1_000_000
+"""Enough for a day in windows of 100 ms."""
 
 
 @checked(window=positive_time_span)
@@ -42,7 +46,7 @@ def rate(ops: Run | pd.DataFrame, window: str = "1s", *, by: str | Sequence[str]
 
     Raises:
         ConfigError: The data is neither a run nor a frame. Or `ops` does not have a column of `by`. Or the frame has
-            neither `run_uid` nor `run`, or has the same run twice.
+            neither `run_uid` nor `run`, or has the same run twice. Or there would be over a million windows.
     """
     source, (ops, by) = ops, grouped_ops(ops, by, *TIMES)
     require_known_runs(source, ops, by)
@@ -71,7 +75,8 @@ def percentiles(ops: Run | pd.DataFrame, window: str = "1s", quantiles: Sequence
         quantiles: The quantiles, each from 0 to 1.
 
     Raises:
-        ConfigError: The data is neither a run nor a frame. Or the frame is not `ops`.
+        ConfigError: The data is neither a run nor a frame. Or the frame is not `ops`. Or there would be over a
+            million windows.
     """
     ops = frame_of(ops, "ops", *TIMES, "status", "latency_ms")
     ended, edges, index = _regular_windows(ops, window)
@@ -85,10 +90,27 @@ def _regular_windows(ops: pd.DataFrame, window: str) -> tuple[Any, Any, pd.Datet
     ended = begun + (end_of(ops) - ops["t_invoke"]).to_numpy()
     if ops.empty:
         return ended, np.zeros(1, dtype="int64"), pd.DatetimeIndex(ops["time"])
+    _require_few_windows(window, int(ended.max() - begun.min()))
     # The first and the last label. With `+ 1`, an invocation exactly on an edge begins no window of length 0.
     first, last = (pd.Timestamp(int(at_ns), tz="UTC").ceil(step) for at_ns in (begun.min() + 1, ended.max()))
     index = pd.date_range(first, max(first, last), freq=step, name="time", unit="ns")
     return ended, np.array([begun.min(), *index[:-1].astype("int64"), ended.max()]), index
+
+
+def _require_few_windows(window: str, length_ns: int) -> None:
+    """Raises `ConfigError` if a time of this length has more than `WINDOWS_MAX` windows."""
+    if length_ns > WINDOWS_MAX * pd.Timedelta(window).value:
+        least_ms = math.ceil(length_ns / WINDOWS_MAX / 1e6)
+        raise ConfigError(
+            f"window={window!r} cuts {length_ns / 1e9:,.1f} s into more than {WINDOWS_MAX:,} windows: pass a longer "
+            f'one, such as "{least_ms}ms"'
+        )
+
+
+def window_for(run: Run) -> str:
+    """Returns the window of a figure whose caller cannot choose one: a second, unless the run is too long for that."""
+    length_ns = 0 if run.ops.empty else int(end_of(run.ops).max() - run.ops["t_invoke"].min())
+    return f"{1 + length_ns // (WINDOWS_MAX * 10**9)}s"
 
 
 def edges_at_faults(run: Run, window: str, outages: Sequence[Outage] = (), frame: str = "ops") -> Any:
@@ -102,7 +124,9 @@ def edges_at_faults(run: Run, window: str, outages: Sequence[Outage] = (), frame
     if (rows := getattr(run, frame)).empty:
         return np.zeros(1, dtype="int64")
     step_ns, last = pd.Timedelta(window).value, int(end_of(rows).max())
-    fixed_edges = _edges_of_outages(run, outages, int(rows["t_invoke"].min()), last, step_ns // 4)
+    first = int(rows["t_invoke"].min())
+    _require_few_windows(window, last - first)
+    fixed_edges = _edges_of_outages(run, outages, first, last, step_ns // 4)
     for start in run.faults["t_start"]:
         at = bisect(fixed_edges, start)
         if 0 < at < len(fixed_edges) and fixed_edges[at - 1] + step_ns // 2 <= start <= fixed_edges[at] - step_ns // 2:
