@@ -6,7 +6,7 @@ needs pandas and pyarrow, and neither Ray nor the cluster.
 Example:
     from raft_actors import analysis
 
-    run = analysis.load_run(path)  # the directory of one run
+    run = analysis.load_run(path)  # a run's directory, or a folder of runs for the newest
     print(analysis.summary(run))
     analysis.write_report(run, analysis.check_run(run), "report.html")
 

@@ -77,7 +77,7 @@ def main() -> None:
     """Analyze a recorded run of a raft-actors store.
 
     A run is a directory with a store's recorded operations and events. `raft-kv start --record-dir DIR` and `raft-kv
-    demo` record runs.
+    demo` record runs. In place of a run, every command takes a folder of runs, such as DIR, and reads the newest.
     """
 
 
@@ -144,7 +144,7 @@ def explain_command(run: Path, output: str, by: tuple[str, ...]) -> None:
         loaded = with_cache(loaded)
         slowest, spans = parts.slowest_operations(loaded), parts.slowest_spans(loaded)
         table = parts.breakdown(loaded, by or parts.default_grouping(loaded)).drop(columns="baseline")
-    _note_simulation(run, loaded)
+    _note_simulation(loaded)
     _warn_about(loaded)
     if output != "table":
         tables = {"breakdown": table, "slowest": slowest} | ({"slowest_spans": spans} if len(spans) else {})
@@ -176,7 +176,7 @@ def trace_command(run: Path, start: float | None, end: float | None, output: Pat
     those operations' parts. Of more than 10,000 operations, the trace has those around the slowest one. The command
     prints the path of the file, which https://ui.perfetto.dev opens.
     """
-    start, end, path = start or 0, math.inf if end is None else end, output or run / "trace.json"
+    start, end = start or 0, math.inf if end is None else end
     if end < start:
         raise click.BadParameter("the window ends before it starts: pass a time after --start", param_hint="--end")
     with _rejecting_bad_input():
@@ -188,9 +188,10 @@ def trace_command(run: Path, start: float | None, end: float | None, output: Pat
             raise click.ClickException("The run has no operation in this window. Widen it with --start and --end.")
         ops = trace.around_the_slowest(in_window)
         text = json.dumps({"traceEvents": list(trace.trace_events(loaded, ops))}, separators=(",", ":"))
+        path = output or loaded.path / "trace.json"
         with replacing(path, "w") as file:
             file.write(text)
-    _note_simulation(run, loaded)
+    _note_simulation(loaded)
     if len(ops) < len(in_window):
         kept = f"the {len(ops):,} of {len(in_window):,} operations around the slowest one"
         echo(f"warning: the trace has only {kept}; choose others with --start and --end", err=True)
@@ -232,7 +233,7 @@ def check_command(
     could not decide, for example within --time-budget and --memory-budget.
     """
     loaded, verdict = _load_and_check(run, time_budget, memory_budget)
-    _note_simulation(run, loaded)
+    _note_simulation(loaded)
     code = OF_JUDGEMENT[verdict.judgement.value]
     with preserve_exit_code(code):
         click.echo(_render_verdict(output, verdict))
@@ -266,11 +267,13 @@ def report_command(run: Path, other: Path | None, output: Path | None, time_budg
     """
     with _rejecting_bad_input():
         if other is not None:
-            path = output or other / "comparison.html"
-            analysis.write_comparison(analysis.load_run(run), analysis.load_run(other), path)
+            first, second = analysis.load_run(run), analysis.load_run(other)
+            path = output or second.path / "comparison.html"
+            analysis.write_comparison(first, second, path)
         else:
-            path = output or run / "report.html"
-            analysis.write_report(*_load_and_check(run, time_budget, memory_budget), path)
+            loaded, verdict = _load_and_check(run, time_budget, memory_budget)
+            path = output or loaded.path / "report.html"
+            analysis.write_report(loaded, verdict, path)
     echo(path)
 
 
@@ -296,9 +299,9 @@ def compare_command(one: Path, other: Path, output: str, by: tuple[str, ...], sp
         runs = {path: analysis.load_run(path) for path in (one, other)}
         first, second = (_spans_of(runs[path]) if spans else runs[path] for path in (one, other))
         table = analysis.compare(first, second, by=by or None)
-    for path, run in runs.items():
-        _note_simulation(path, run)
-        _warn_about(run, f"{path}: ")
+    for run in runs.values():
+        _note_simulation(run)
+        _warn_about(run, f"{run.path}: ")
     if output == "table":
         table = table if spans else wording.as_called(table)
         click.echo(_text(table.drop(columns=["outage", "runs"]), "The two runs have no operations."))
@@ -373,9 +376,9 @@ def _render_verdict(output: str, verdict: analysis.RunVerdict) -> str:
     return _dump(output, document | {"failing": _plain_rows(rows.astype(texts))})
 
 
-def _note_simulation(path: Path, run: analysis.Run) -> None:
+def _note_simulation(run: analysis.Run) -> None:
     if run.meta.get("simulated"):
-        echo(f"{path} was {wording.simulated([run.meta['seed']])}", err=True)
+        echo(f"{run.path} was {wording.simulated([run.meta['seed']])}", err=True)
 
 
 def _note_stopped_members(output: str, run: analysis.Run) -> None:

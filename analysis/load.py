@@ -21,7 +21,7 @@ import pandas as pd
 
 from raft_actors.analysis.arguments import NANOSECONDS
 from raft_actors.analysis.frame_builder import FrameBuilder
-from raft_actors.analysis.meta import DAMAGED, read_meta
+from raft_actors.analysis.meta import DAMAGED, find_run, read_meta
 from raft_actors.analysis.parquet import read_parquet, write_parquet
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.run_uid import add_run_uid
@@ -68,7 +68,8 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
     - Format 12 or lower: a late RPC between members has the outcome "ok".
 
     Args:
-        path: The run's directory.
+        path: The run's directory; or a folder of runs, such as a `record_dir`, for its newest run. If the folder has
+            several, a warning in the log names the one that is loaded.
         ops: Loads only these columns of the frame `ops` and `OPS_ALWAYS`, for runs that do not fit in memory. A
             function that needs another column then raises `ConfigError`.
 
@@ -80,7 +81,7 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
             the schema. The message names the file, and the line or column.
         ConfigError: `ops` names an unknown column, or `path` is a URI.
     """
-    directory = Path(path)
+    directory = find_run(Path(path))
     meta = read_meta(directory)
     run = _run_of(directory, meta, *_load_frames(directory, meta, ops))
     frames = [getattr(run, name) for name in FRAMES]

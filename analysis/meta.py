@@ -1,19 +1,28 @@
-"""Reads a run's meta.json, and checks each of its fields: the run may be damaged, or come from a stranger."""
+"""Finds a run, reads its meta.json, and checks each of its fields: the run may be damaged, or come from a stranger."""
 
 from __future__ import annotations
 
 import json
+import logging
+import os
+import re
+import time
 from pathlib import Path
 from typing import Any, Final
 
+from raft_actors.analysis.terminal import printable
 from raft_actors.common.checks import reject_uri
 from raft_actors.errors import RunError
 from raft_actors.recording.schema import RUN_FORMAT, RUN_FORMAT_MIN
+
+LOG: Final = logging.getLogger("raft_actors.analysis")
 
 GIVE_A_RUN: Final = "give the directory of a run, which a store records if it is started with record_dir (--record-dir)"
 DAMAGED: Final = "; the run's data is damaged: correct it, or record the run again"
 """Ends the message about a file or a column that does not match the schema."""
 META_FILE: Final = "meta.json"
+DATED: Final = re.compile(r"\d{8}T\d{6}Z")
+"""The UTC time with which a recorded run's name begins."""
 
 _COUNT: Final = range(2**62)
 """A count, or a time in ns. The sum of two of them still fits in a frame's int64."""
@@ -53,6 +62,32 @@ names (`{str: ...}`), or a dict with fixed names."""
 REQUIRED: Final = ("utc_start_ns", "closed")
 
 
+def find_run(path: Path) -> Path:
+    """Returns the newest run in this folder, and logs its choice among several. Returns a run, or a path without any
+    run, as it is. Raises `ConfigError` for a URI."""
+    reject_uri("path", path)
+    if not (runs := _runs_in(path)):
+        return path
+    if len(runs) > 1:  # Python shows no lower level by default
+        LOG.warning("loading %s, the newest of %d runs", printable(str(runs[-1])), len(runs))
+    return runs[-1]
+
+
+def _runs_in(folder: Path) -> list[Path]:
+    """Returns the runs in a folder that is no run itself, the newest last. `raft-kv bench --seeds` puts its runs one
+    level deeper."""
+
+    def age(meta: Path) -> tuple[str, int]:
+        # A name outlasts a copy, which changes the files' times. Those order renamed runs, and runs of one second.
+        written_ns, dated = meta.lstat().st_mtime_ns, DATED.match(meta.relative_to(folder).parts[0])
+        return dated[0] if dated else time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(written_ns // 10**9)), written_ns
+
+    if os.path.lexists(folder / META_FILE):
+        return []
+    metas = [*folder.glob(f"*/{META_FILE}"), *folder.glob(f"*Z-*/*/{META_FILE}")]
+    return [meta.parent for meta in sorted(sorted(metas), key=age)]
+
+
 def read_meta(directory: Path) -> dict[str, Any]:
     """Raises `RunError` if the directory holds no run that this version can read, and `ConfigError` for a URI."""
     reject_uri("path", directory)
@@ -62,8 +97,8 @@ def read_meta(directory: Path) -> dict[str, Any]:
     try:
         meta = json.loads(path.read_bytes())
     except FileNotFoundError:
-        latest = max(directory.glob(f"*/{META_FILE}"), default=None)  # a run's name begins with its time
-        advice = GIVE_A_RUN if latest is None else f"pass one of the runs inside it, such as {latest.parent}"
+        runs = _runs_in(directory)
+        advice = f"pass one of the runs inside it, such as {runs[-1]}" if runs else GIVE_A_RUN
         raise RunError(f"{directory} is not a run, because it has no {META_FILE}: {advice}") from None
     except (ValueError, RecursionError) as error:
         raise RunError(f"{path} is not JSON ({error}){DAMAGED}") from error

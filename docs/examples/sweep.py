@@ -2,7 +2,6 @@
 
 import time
 from contextlib import suppress
-from pathlib import Path
 
 import ray
 
@@ -38,7 +37,7 @@ def main(seconds: float = 15) -> None:
             time.sleep(4)  # until the lost calls have ended
     finally:
         kv.shutdown("sweep", delete_data=True)
-    run = analysis.load_run(max(Path("runs").glob("*sweep*")))
+    run = analysis.load_run("runs")
     table = analysis.summary(run, by="fault")
     print(table[["drop_request", "count", "failed_share", "p50_ms", "p90_ms", "p99_ms"]])
     analysis.plot_sweep(run).figure.savefig("sweep.png")

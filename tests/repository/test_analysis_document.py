@@ -85,7 +85,7 @@ def test_the_code_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     shutil.copytree(tmp_path / "runs" / "one", tmp_path / "runs" / "two")
     names: dict[str, Any] = {}
     for block in (blocks(GUIDE, "python"), blocks(DOCUMENT, "python")):
-        exec(block.replace("<the run's directory>", "one"), names)
+        exec(block, names)
     assert (tmp_path / "run.png").stat().st_size > 10_000
     assert set(names["size"]["log_bytes"]) == {100}
     with simulate() as sim:

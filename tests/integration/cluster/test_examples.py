@@ -83,8 +83,7 @@ def test_each_step_of_the_readmes_experiment_can_be_a_script(tmp_path: Path, env
     for step in on_ray:
         program.write_text(f"import ray\n{imports}\nray.init()\n{step}")
         printed_by(program, environment)
-    [run] = (tmp_path / "runs").iterdir()
-    program.write_text("\n".join([imports, *steps[len(on_ray) :]]).replace("<the run's directory>", run.name))
+    program.write_text("\n".join([imports, *steps[len(on_ray) :]]))
     _header, without_drops, with_drops = printed_by(program, environment).splitlines()
     assert "drop" in with_drops
     assert "drop" not in without_drops

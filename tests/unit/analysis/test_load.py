@@ -404,13 +404,12 @@ class TestWhatIsNoRunIsRejected:
         with pytest.raises(RunError, match="there is no directory"):
             load_run(tmp_path / "nowhere")
 
-    def test_a_folder_of_runs_names_its_latest_run(self, tmp_path: Path) -> None:
+    def test_a_folder_of_runs_is_not_closed_but_names_its_newest_run(self, tmp_path: Path) -> None:
         for name in ("20270102T000000Z-lab", "20270101T000000Z-lab"):
             RunWriter(tmp_path / name, RunFacts(cluster_size=3)).close()
-        with pytest.raises(RunError, match="such as") as raised:
-            load_run(tmp_path)
-        advised = str(raised.value).partition("such as ")[2]
-        assert load_run(advised).path.name == "20270102T000000Z-lab"
+        with pytest.raises(RunError, match=r"such as .*20270102T000000Z-lab$") as raised:
+            close_run(tmp_path)
+        assert close_run(str(raised.value).partition("such as ")[2])
 
     @pytest.mark.parametrize("content", [None, "{}", "[]", '{"format": "1"}'])
     def test_a_foreign_directory(self, tmp_path: Path, content: str | None) -> None:
