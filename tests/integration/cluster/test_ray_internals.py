@@ -236,6 +236,16 @@ def test_a_name_in_a_removed_module_is_missing(place: str) -> None:
     assert internals._look_up(f"{place}:name") is internals.MISSING
 
 
+def test_a_value_that_needs_a_removed_name_of_cloudpickle_names_it() -> None:
+    class Job:
+        pass
+
+    stored = kv.Client(STORE).encode(Job())
+    for call in (lambda: kv.Client(STORE).encode(Job()), lambda: kv.decode(stored)):
+        with removed(internals.CLASS_IDS.names[0]), pytest.raises(kv.RaftActorsError, match="lacks the private name"):
+            call()
+
+
 def test_the_slow_test_below_has_a_use_of_every_api() -> None:
     assert [api.loss for api in internals.PRIVATE_APIS if api not in USES] == []
 
