@@ -6,6 +6,7 @@ after its last write (checker/read_back.py). Whatever the run cannot show is one
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, Literal, NamedTuple
@@ -17,6 +18,7 @@ from raft_actors.analysis.checker.read_back import HEADS, accesses, loads, read_
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.checker.verdict import RunVerdict
 from raft_actors.analysis.frames import detail, events_of, is_of_actors, rows_with
+from raft_actors.analysis.overloads import overload_warning
 from raft_actors.analysis.run import Run, parsed, processes_of, processes_with_gaps, trimmed_until_ns
 from raft_actors.analysis.stats.actors import actor_crashes, by_collection, call_times, host_deaths, unconfirmed_calls
 from raft_actors.analysis.stats.disturbances import DISTURBED, warnings_of_gaps
@@ -24,14 +26,16 @@ from raft_actors.analysis.stats.failures import is_failure
 from raft_actors.analysis.stats.faults import NO_FAULT, program_ops
 from raft_actors.analysis.stats.gaps import Outage, gaps_of_run
 from raft_actors.analysis.stats.outages import describe_outages, faults_with_gap, longest_gap
-from raft_actors.analysis.stats.parts import CAUSES, SLOW_MS, explain, has_parts, program_spans, slowest_spans
+from raft_actors.analysis.stats.parts import MEANINGS, SLOW_MS, explain, has_parts, program_spans, slowest_spans
 from raft_actors.analysis.stats.replication import snapshots
 from raft_actors.analysis.stats.summary import summary
 from raft_actors.analysis.wording import CALLED, actor_name, counted, duration, fault_name, main_phase, percent
 from raft_actors.recording.schema import (
     ACTIVATION,
+    COMMAND,
     DURABLE_KEYS,
     HOST_START,
+    LOAD_UNKNOWN,
     RUN_FORMAT,
     SETUP_CLIENT,
     SPANS_SINCE_FORMAT,
@@ -46,6 +50,8 @@ AT_ONCE_S: Final = 0.1
 STEPS_OF_WAITS: Final = ("enter", "claim", "await_room", "take", "commit")
 """The operations of which a caller may need several: for a lock, a barrier, a queue, a limiter or a transaction.
 A run of an earlier format has no spans for those."""
+BEFORE_OVERLOADS: Final = re.compile(r"[1-3]\.|4\.0\.")
+"""Matches the releases in which only `raft-kv bench` measured a machine's load."""
 SEVERAL_OUTAGES: Final = " One fault can cause several, because a process notices a lost leader only when it calls."
 OTHER_KIND: Final = {"Reads": "writes", "Writes": "reads"}
 HISTORY: Final = {
@@ -95,6 +101,12 @@ def stopped_members(run: Run) -> list[Finding]:
             text += f", and ran again at {again_ns / 1e9:,.1f} s"
         findings.append(Finding("bad", f"{text}: {str(details.get('why', 'no reason is recorded')).rstrip('.')}."))
     return findings
+
+
+def overloaded_machines(run: Run) -> list[Finding]:
+    """Returns a warning if other programs have taken the CPU, which puts all of the run's times in doubt."""
+    warning = overload_warning(run.events)
+    return [] if warning is None else [Finding("open", f"{warning[0].upper()}{warning[1:]}.")]
 
 
 def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
@@ -224,6 +236,13 @@ def _disturbances(run: Run) -> Iterator[Finding]:
         longest_ms = run.samples["longest_stall_ms"].max()
         if longest_ms >= STALL_MS_MIN:
             yield Finding("open", f"A member stalled for {duration(longest_ms)}. This older run does not date stalls.")
+    unknown = {each.details.get("node"): each.details.get("why") for each in events_of(run, LOAD_UNKNOWN)}
+    for node, why in unknown.items():
+        which = "the recorder's machine" if node is None else f"node {node}"
+        yield Finding("open", f"Whether {which} was overloaded is not known for the whole run: {why}.")
+    is_older = BEFORE_OVERLOADS.match(run.meta.get("versions", {}).get("raft_actors", ""))
+    if is_older and not (run.meta.get("simulated") or events_of(run, COMMAND)):
+        yield Finding("plain", "This older run does not record whether other programs overloaded its machine.")
 
 
 def _unanswered(run: Run) -> Iterator[Finding]:
@@ -284,7 +303,7 @@ def _slowest_operation(run: Run) -> Iterator[tuple[float, str]]:
         text = f"The slowest operation of {caller_name(run)} took {duration(row['latency_ms'])}"
         text += f": {CALLED.get(row['op'], row['op'])}, at {row['t_invoke'] / 1e9:,.1f} s."
         if has_parts(run):
-            text += f" The cause: {CAUSES[explain(run)['cause'][ops.index[int(ops['latency_ms'].argmax())]]]}."
+            text += f" The cause: {MEANINGS[explain(run)['cause'][ops.index[int(ops['latency_ms'].argmax())]]]}."
         yield row["latency_ms"], text
 
 

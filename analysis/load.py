@@ -22,6 +22,7 @@ import pandas as pd
 from raft_actors.analysis.arguments import NANOSECONDS
 from raft_actors.analysis.frame_builder import FrameBuilder
 from raft_actors.analysis.meta import DAMAGED, find_run, read_meta
+from raft_actors.analysis.overloads import log_overload
 from raft_actors.analysis.parquet import read_parquet, write_parquet
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.run_uid import add_run_uid
@@ -57,8 +58,12 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
 
     A run that has reached its size limit lacks its oldest rows. `Run.gaps` says how many, and until when.
 
+    If other programs overloaded a machine during the run, the call logs a warning.
+
     A run of an older release has these limits:
 
+    - 4.0 or earlier: it does not know whether a machine was overloaded, unless `raft-kv bench` recorded it. An
+      operation in a span also has the span's due time.
     - 3.1 or earlier: it has no spans.
     - 3.0 or earlier: it has no stalls of disks.
     - 2.3 or earlier: `explain`, `plot_breakdown` and `plot_logs` raise `RunError`. The check misses early expiries,
@@ -86,6 +91,7 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
     run = _run_of(directory, meta, *_load_frames(directory, meta, ops))
     frames = [getattr(run, name) for name in FRAMES]
     add_run_uid(frames, meta, [getattr(run, name)[frame.clock] for name, frame in FRAMES.items()])
+    log_overload(directory, run.events)
     return run
 
 

@@ -19,6 +19,7 @@ import pandas as pd
 
 from raft_actors.analysis.actor_processes import ActorProcess, actor_processes
 from raft_actors.analysis.extra import require_pandas_version
+from raft_actors.analysis.overloads import overloads
 from raft_actors.analysis.terminal import printable
 from raft_actors.analysis.wording import counted, simulated
 from raft_actors.errors import ConfigError
@@ -91,6 +92,7 @@ class Run:
         end = self.meta.get("t_end")
         lasted = "cut off, or still being written" if end is None else f"{end / 1e9:,.1f} s"
         lasted += ", without its oldest rows (see .gaps)" if self.meta.get("trimmed") else ""
+        lasted += ", on an overloaded machine" if overloads(self.events) else ""
         lasted += f", {origin}" if (origin := origin_of(self)) else ""
         return f"{self.meta.get('name', self.path.name)}: {self.meta.get('cluster_size', '?')} members, {lasted}"
 

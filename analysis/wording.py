@@ -138,6 +138,11 @@ def printable_table(frame: pd.DataFrame) -> str:
     return frame.rename(columns=printable).to_string(index=False, formatters=formatters)
 
 
+def other_programs(node: str | None) -> str:
+    """Says what overloaded the machine with this address. None stands for the recorder's machine."""
+    return OTHER_PROGRAMS + ("" if node is None else f" on node {node:.80}")
+
+
 def without_unused_warnings(frame: pd.DataFrame) -> pd.DataFrame:
     """Leaves out the columns about warnings if no row has a warning."""
     columns = frame.filter(["warning", "evidence", "disturbed"])

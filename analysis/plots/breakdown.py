@@ -61,7 +61,8 @@ def plot_breakdown(
     Of more than ten groups, the plot shows the baseline and the slowest tails. The baseline is up to five groups that
     met no fault; if the faults do not tell the groups apart, it is the group with the fastest tail.
 
-    A bar's label names its largest part. If that part is a wait for other operations, the label adds their cause.
+    A bar's label names its largest part. If that part is a wait for other operations, the label adds their cause. It
+    also says if the cause is an overloaded machine.
 
     Args:
         run: A run, from `load_run`; or the operations or spans of runs from `concat`, which you may filter first.

@@ -38,6 +38,7 @@ from rich import filesize
 
 from raft_actors.analysis.arguments import columns_of, positive_time_span, require_run, timed_frame
 from raft_actors.analysis.frames import join_frames, key_columns, simulated_seeds
+from raft_actors.analysis.overloads import overloads
 from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.plots.time_axis import (
     STEP,
@@ -212,6 +213,7 @@ def conditions(run: Run, *, named: bool = True) -> str:
         _counted(ops["client"].nunique(), "client"),
         _load(ops, run.spans),
         _counted(meta.get("cpu_count"), "core"),
+        "overloaded by other programs" if overloads(run.events) else "",
         meta.get("fsync"),
         f"raft-actors {meta.get('versions', {}).get('raft_actors', '')}".removesuffix("raft-actors "),
     ]

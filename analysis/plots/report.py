@@ -20,6 +20,7 @@ from raft_actors.analysis.answers import (
     Finding,
     caller_name,
     outcome_of_chaos,
+    overloaded_machines,
     stopped_members,
     was_anything_lost,
     was_anything_slow,
@@ -29,6 +30,7 @@ from raft_actors.analysis.checker.by_version import OrderVerdict
 from raft_actors.analysis.checker.search import Judgement, Verdict
 from raft_actors.analysis.checker.verdict import RunVerdict
 from raft_actors.analysis.frames import detail, is_of_actors
+from raft_actors.analysis.overloads import overload_warning
 from raft_actors.analysis.plots.actors import plot_actor_crashes, plot_attribute_writes, plot_call_times, plot_calls
 from raft_actors.analysis.plots.breakdown import plot_breakdown
 from raft_actors.analysis.plots.figures import (
@@ -175,6 +177,7 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
     parts = [
         *map(command, _commands(run)),
         *map(headline, stopped_members(run)),
+        *map(headline, overloaded_machines(run)),
         *([*map(headline, outcome_of_chaos(run, verdict)), timeline] if _is_chaos(run) else []),
         *([headline(lost[0]), experiment[0], breakdown, *experiment[1:]] if experiment else []),
         answers({"Was anything lost?": lost, "Was anything slow?": was_anything_slow(run)}),
@@ -418,6 +421,9 @@ def write_comparison(one: Run, other: Run, path: str | Path) -> None:
         both = " against ".join(each or "-" for each in differing)
         findings.append(Finding("open", f"The runs had different conditions: {both}."))
     findings += [Finding("open", f"Run {name}: {sentence}.") for name, run in runs.items() for sentence in run.gaps]
+    findings += [
+        Finding("open", f"Run {name}: {text}.") for name, run in runs.items() if (text := overload_warning(run.events))
+    ]
     note = f"low, high: the ratio's 95 % confidence interval. {RANKED_NOTE}"
     note += "" if all(map(origin_of, runs.values())) else f" {THESE_RUNS_NOTE}"
     parts = [

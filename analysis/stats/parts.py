@@ -9,7 +9,7 @@ Each process measures durations on its own clock, and the durations are nested:
 
 What a duration has beyond the ones inside it is a part too: the client's network, the server's queue, and the members'
 network. The *deciding call* is the append whose reply let the leader commit the entry. Rows are joined by member, term
-and log index. Only elections and stalls are compared with another clock, and nothing here reads the injected faults.
+and log index. Only elections and stalls are compared with another clock, and no part depends on the injected faults.
 
 Special cases:
 
@@ -30,6 +30,10 @@ Special cases:
 
 For the cause, a wait in a queue counts towards the batches or the entry ahead, for at most the time that those took.
 Lateness counts towards the calls before (lateness.py).
+
+A wait for a core is in whichever part it interrupts, and no clock tells it from that part. So while a machine is
+overloaded (overloads.py), the parts `CPU_BOUND` count towards the cause "overloaded machine". They keep their own
+causes while a fault is in force that was injected to slow them down.
 """
 
 from __future__ import annotations
@@ -43,9 +47,10 @@ import pandas as pd
 
 from raft_actors.analysis.arguments import frame_of, require_run, timed_frame
 from raft_actors.analysis.frames import detail, events_of, floats
+from raft_actors.analysis.overloads import overloads
 from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.failures import is_failure
-from raft_actors.analysis.stats.faults import AMOUNT, NO_FAULT, attached_sets, measured_ops
+from raft_actors.analysis.stats.faults import AMOUNT, FIXED_PROFILES, NO_FAULT, attached_sets, fault_ends, measured_ops
 from raft_actors.analysis.stats.lateness import pass_lateness_on, request_times
 from raft_actors.analysis.stats.ranks import rank
 from raft_actors.analysis.stats.roles import leaderless_spans
@@ -74,7 +79,13 @@ CAUSES: Final = {
 }
 """The name of each part, in the order of an operation's way, and its meaning in words."""
 COLUMNS: Final = {cause: column_of(cause) for cause in CAUSES}
-MEANINGS: Final = CAUSES | SPAN_CAUSES
+OVERLOADED: Final = "overloaded machine"
+"""The only cause that is no part."""
+MEANINGS: Final = CAUSES | SPAN_CAUSES | {OVERLOADED: "other programs took the CPU, so it may have waited for a core"}
+CPU_BOUND: Final = ("client network", "server queue", "member network", "confirming leader")
+"""The parts that are only the time between two measurements, in which a process may have waited for a core."""
+SLOWING: Final = ("delay", "reorder", "network", *FIXED_PROFILES, "pause", "slow")
+"""The kinds of faults that lengthen those parts."""
 BANDS: Final = {"median": (0.45, 0.55), "tail": (0.99, 1.0)}
 """The quantiles between which `breakdown` averages the operations."""
 MEDIAN_TOLERANCE: Final = 0.1
@@ -96,7 +107,8 @@ _RECORDED: Final = (
 )
 _ENTRY: Final = ["member", "term", "log_index"]
 _REPLICATION: Final = ["delayed appends", "member network", "disk"]
-_POSITIONS: Final = {cause: position for position, cause in enumerate(CAUSES)}
+_WEIGHTS: Final = [*CAUSES, OVERLOADED]
+_POSITIONS: Final = {cause: position for position, cause in enumerate(_WEIGHTS)}
 
 
 @checked()
@@ -115,6 +127,9 @@ def explain(run: Run | pd.DataFrame, frame: str = "ops") -> pd.DataFrame:
 
     `cause` names the largest part, as in "lost calls". But the time that an operation has queued behind another batch
     or log entry counts towards the cause of that batch or entry, and so does the lateness after a slow call.
+
+    While other programs overload a machine, a wait for a core would pass for a slow network or server. The cause is
+    then "overloaded machine", unless an injected fault was slowing the messages or processes.
 
     A span also has `lock_wait_ms`, `barrier_wait_ms`, `queue_wait_ms`, `rate_limit_ms`, `watch_wait_ms`,
     `hand_over_ms`, `conflict_ms` and `own_code_ms`. Overlapping operations count once. Its `cause` follows the same
@@ -142,7 +157,7 @@ def explain(run: Run | pd.DataFrame, frame: str = "ops") -> pd.DataFrame:
         return run[["latency_ms", "cause", *columns_in(run).values()]]
     if frame != "ops":
         spans = timed_frame(run, frame)
-        op_parts, op_weights = (pd.DataFrame(ms.T, columns=list(CAUSES)) for ms in _parts_and_weights(run))
+        op_parts, op_weights = (pd.DataFrame(ms.T, columns=_WEIGHTS[: len(ms)]) for ms in _parts_and_weights(run))
         of_spans = divide_spans(spans, frame_of(run, "ops", "span_id", "key", "verdict"), op_parts, op_weights)
         return spans[["op", "key", "tags", "latency_ms"]].join(of_spans)
     parts, weights = _parts_and_weights(run)
@@ -153,7 +168,7 @@ def explain(run: Run | pd.DataFrame, frame: str = "ops") -> pd.DataFrame:
     codes = np.where(np.isnan(latency_ms), -1, weights.argmax(axis=0))
     table = pd.DataFrame(parts.T, index=ops.index, columns=list(COLUMNS.values()), copy=False)
     table.insert(0, "latency_ms", latency_ms)
-    table.insert(1, "cause", pd.Series(pd.Categorical.from_codes(codes, pd.Index(list(CAUSES))), ops.index))
+    table.insert(1, "cause", pd.Series(pd.Categorical.from_codes(codes, pd.Index(_WEIGHTS)), ops.index))
     return table
 
 
@@ -183,7 +198,7 @@ def _parts_and_weights(run: Run) -> tuple[Any, Any]:
     entries = _entries_of(ops, run.logs)
     parts = _divide(run, entries)
     stalled_ms = _move_stalls(run, parts)
-    return parts, _weights(ops, parts, entries, stalled_ms)
+    return parts, _weights(ops, parts, entries, stalled_ms, _is_overloaded(run))
 
 
 def _divide(run: Run, entries: pd.DataFrame) -> Any:
@@ -338,9 +353,24 @@ def _rows_of(entries: pd.DataFrame, logs: pd.DataFrame, kind: str) -> pd.DataFra
 # -- the cause ---------------------------------------------------------------------------------------------------------
 
 
-def _weights(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame, stalled_ms: Any) -> Any:
-    """Returns the parts, but with each wait in a queue moved to the cause of whatever held up that queue."""
-    weights = np.nan_to_num(parts)
+def _is_overloaded(run: Run) -> Any:
+    """Marks the operations that were in flight while a machine was overloaded, and met no fault of `SLOWING`."""
+    invoked_ns, returned_ns = floats(run.ops["t_invoke"]), floats(run.ops["t_return"])
+
+    def meets(starts_ns: Any, ends_ns: Any) -> Any:
+        return np.sort(starts_ns).searchsorted(returned_ns) > np.sort(ends_ns).searchsorted(invoked_ns)
+
+    if not (found := overloads(run.events)):
+        return np.zeros(len(run.ops), bool)
+    starts_ns, ends_ns, _ = zip(*found, strict=True)
+    slowing = run.faults[run.faults["kind"].isin(SLOWING)]
+    return meets(starts_ns, ends_ns) & ~meets(slowing["t_start"], fault_ends(slowing))
+
+
+def _weights(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame, stalled_ms: Any, is_overloaded: Any) -> Any:
+    """Returns the parts, but with each wait in a queue moved to the cause of whatever held up that queue. The
+    result has a row for each of `_WEIGHTS`."""
+    weights = np.nan_to_num(np.pad(parts, ((0, 1), (0, 0))), copy=False)
 
     def pass_on(queue: str, waiting: Any, causes: Any, ms_max: Any) -> None:
         ms = np.minimum(weights[_POSITIONS[queue], waiting], np.fmax(ms_max, 0))
@@ -350,6 +380,8 @@ def _weights(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame, stalled_ms: A
     causes_ahead = entries["cause_ahead"].fillna(0).to_numpy("int64")
     behind_ms = np.minimum(entries["behind_ms_max"].to_numpy(), weights[_POSITIONS["server queue"]] - stalled_ms)
     pass_on("server queue", np.arange(len(ops)), causes_ahead, behind_ms)
+    for cause in CPU_BOUND:
+        pass_on(cause, np.flatnonzero(is_overloaded), _POSITIONS[OVERLOADED], math.inf)
 
     # A batch holds up later ones only once it has left the queue itself. Its oldest operation stands for it.
     after_queue = _POSITIONS["client queue"] + 1
@@ -379,6 +411,7 @@ def breakdown(run: Run | pd.DataFrame, by: str | Sequence[str]) -> pd.DataFrame:
     met no fault.
 
     The cause is the largest of the mean parts. If that is one of `WAITS`, it is the cause of most of the band's time.
+    So it is if that cause is `OVERLOADED`.
     """
     parts = explain(run)
     ops, by = grouped_ops(run, by, "client", "status")
@@ -399,7 +432,7 @@ def breakdown(run: Run | pd.DataFrame, by: str | Sequence[str]) -> pd.DataFrame:
         causes = time_by_cause.reset_index().groupby("number")["cause"].last()
         means = rows.drop(columns="cause").groupby("number").mean()
         largest = largest_parts(means)
-        causes = causes.astype(object).where(largest.isin(WAITS), largest)
+        causes = causes.astype(object).where(largest.isin(WAITS) | (causes == OVERLOADED), largest)
         tables.append(means.assign(group=names, band=band, count=chosen.value_counts(), cause=causes).join(is_baseline))
     table: pd.DataFrame = pd.concat(tables).sort_index(kind="stable", ignore_index=True)
     return table[["group", "band", "count", "latency_ms", "cause", *columns_in(table).values(), "baseline"]]
@@ -458,7 +491,7 @@ def slowest_operations(run: Run) -> pd.DataFrame:
     slowest = ops.loc[ops["latency_ms"].dropna().nlargest(SLOWEST_COUNT).index]
     causes = parts.loc[slowest.index, "cause"]
     shown = as_called(slowest).filter(["t_invoke", "client", "op", "key", "status", "latency_ms"])
-    return shown.assign(cause=causes, why=causes.map(CAUSES))
+    return shown.assign(cause=causes, why=causes.map(MEANINGS))
 
 
 def program_spans(run: Run) -> pd.DataFrame:

@@ -410,9 +410,7 @@ def _measure(
                     store.put_many(dict.fromkeys(keys, "x" * value_bytes))
                 else:
                     prepare_replay(store, calls, prefix)
-                with watching_other_programs(
-                    lambda ms: say(f"Warning: {OTHER_PROGRAMS} for {duration(ms)}."), owns_ray=False
-                ):
+                with watching_other_programs(lambda ms: say(f"Warning: {OTHER_PROGRAMS} for {duration(ms)}.")):
                     for name, calls_made, limit in loads:
                         rows += _rows(name, play(store, calls_made, limit, seconds))
             finally:

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, redirect_stdout
-from functools import partial
 from pathlib import Path
 
 from raft_actors import kv
@@ -16,7 +15,6 @@ from raft_actors.client.operation_rows import Records
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.cluster.phases import RUN_RECORDED
 from raft_actors.common.system import require_supported_system
-from raft_actors.kv.cli.bench_cpu import watching_other_programs
 from raft_actors.kv.cli.bench_faults import POLL_S, Backend, Chaos, Experiment, Recorded, Setup, Sweep, conduct
 from raft_actors.kv.cli.bench_results import require_analysis, show_results, step
 from raft_actors.kv.cli.demo_kills import DEATH_REPORT
@@ -34,7 +32,7 @@ from raft_actors.kv.cli.progress import unlogged
 from raft_actors.network.actors import find_actor
 from raft_actors.network.local_ray_internals import reports_hidden
 from raft_actors.network.names import recorder_name
-from raft_actors.recording.schema import COMMAND, MACHINE, STALL
+from raft_actors.recording.schema import COMMAND
 
 
 class RayBackend(Backend):
@@ -113,9 +111,7 @@ def record_on_ray(setup: Setup, experiment: Experiment, data_dir: str, destinati
             say(f"The load is {'a replay' if setup.replayed else load}. The run is recorded in {destination or path}")
         with step("starting the fault injector"):
             backend = RayBackend(name, setup.timeout_s)
-            note = partial(Records(find_recorder(name, enrols=False), None).record_event, STALL, process=MACHINE)
-        with watching_other_programs(lambda ms: note(ms=ms), owns_ray=setup.address is None):
-            recorded = conduct(experiment, setup, backend, path)
+        recorded = conduct(experiment, setup, backend, path)
         with step("cleaning up"):
             backend.inject.close()
             kv.shutdown(name, delete_data=True)

@@ -45,6 +45,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary, ref
 
+import ray
 from ray.exceptions import RayError
 
 from raft_actors.client.operation_rows import client_name
@@ -57,6 +58,7 @@ from raft_actors.common.system import boot_id
 from raft_actors.errors import HeadUnreachable, RecorderUnreachable, UnsupportedEnvironment
 from raft_actors.network.actors import (
     ACTOR_ENDED,
+    begin,
     call_with_own_task_ids,
     connection,
     find_actor,
@@ -65,6 +67,7 @@ from raft_actors.network.actors import (
     is_worker,
     result_of,
     runtime_context,
+    this_node_id,
 )
 from raft_actors.network.disconnecting import IN_USE, before_disconnect
 from raft_actors.network.names import recorder_name
@@ -201,6 +204,11 @@ class RemoteRecorder:
             self._start()
         if self._labels:
             self.send_now(HEARTBEAT_S)  # enrols again, before the client's first write
+
+    def report_process(self) -> None:
+        """Tells the recorder actor where this process runs, so that the actor watches this machine's load."""
+        node = None if self._clock.boot_id == boot_id() else (this_node_id(), ray.util.get_node_ip_address())
+        begin(self._actor, "add_process", boot_id(), node, None if is_worker() else os.getpid())
 
     def enrol(self, label: str, timeout_s: float) -> None:
         """Tells the recorder actor that a client of this process may write from now on. Raises RayError."""
@@ -489,6 +497,7 @@ def find_recorder(
         if recorder is None:
             check(group)
             recorder = RemoteRecorder(group, actor, *result_of(actor.join.remote(), timeout_s))
+            recorder.report_process()
         if enrols:
             recorder.enrol(label or client_name(), max(SEND_INTERVAL_S, deadline.left_s))
         return recorder

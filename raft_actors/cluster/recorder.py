@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 import platform
 import threading
 import time
@@ -37,6 +38,7 @@ from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.members.actors import peers_of
 from raft_actors.cluster.nodes import pin_here
 from raft_actors.cluster.phases import RUN_RECORDED
+from raft_actors.cluster.recording.machines import Machines, Node
 from raft_actors.cluster.recording.open_run import find_open_run, forget_open_run, note_open_run, recording_problem
 from raft_actors.cluster.recording.record_dir import make_run_directory
 from raft_actors.cluster.settings.options import GroupOptions
@@ -117,6 +119,7 @@ class RunRecorder:
         config: dict[str, Any],
         bytes_max: int = RECORD_BYTES_MAX,
         reveals_values: bool = False,
+        starter_pid: int | None = None,
     ) -> None:
         facts = RunFacts(
             cluster_size=members,
@@ -136,6 +139,8 @@ class RunRecorder:
         self._dropped: dict[tuple[MemberId, int], dict[str, int]] = {}
         """The number of rows that each member process dropped because its buffer was full, by frame."""
         self._clocks: dict[MemberId, _MemberClock] = {}
+        self._machines = Machines(self._writer)
+        self._machines.add(self._writer.clock.boot_id, None, starter_pid)
         self._samples = Samples()
         self._unfinished: set[str] = set()
         """Client processes that may hold more rows. A process still listed at the end was killed or is still busy."""
@@ -166,6 +171,16 @@ class RunRecorder:
     def enrol(self, sender: str, labels: Sequence[str], worker_id: str | None) -> None:
         """Notes a process whose clients may write. It sends a message every second until it signs off."""
         self._enrolled[sender] = _Enrolment(labels, worker_id, time.monotonic())
+
+    def add_process(self, boot: str, node: tuple[str, str] | None, driver_pid: int | None) -> None:
+        """Notes where a process that has joined runs, so that the run knows whether its machine is overloaded.
+
+        Args:
+            boot: The boot id of its machine.
+            node: The id and the address of its Ray node. None on the recorder's machine.
+            driver_pid: Its pid, unless it is a Ray worker.
+        """
+        self._machines.add(boot, node and Node(*node), driver_pid)
 
     def sign_off(self, sender: str) -> None:
         if sender not in self._unfinished:  # otherwise the process is a gap, which needs its labels
@@ -209,6 +224,7 @@ class RunRecorder:
         if self._has_ended:  # the closing writer would count these rows as dropped from a full buffer
             return
         (self._unfinished.add if more_may_come else self._unfinished.discard)(sender)
+        self._machines.hear(boot)
         if (enrolment := self._enrolled.get(sender)) is not None:
             enrolment.heard_at_s = time.monotonic()
         for frame, lines in written:
@@ -263,6 +279,7 @@ class RunRecorder:
                 self._try_to_collect()
                 self._wait_for_clients()
                 self._record_last_seen(0.0)
+                self._machines.close()
             self._has_ended = True
             senders = self._unfinished | self._silent_since(self._closing_since_s).keys()
             labels = {
@@ -336,12 +353,16 @@ class RunRecorder:
         for member_id, found in answers_of(events, 1.0, ()).items():
             for event in found:
                 self._record_event(member_id, event)
+        boots = {}
         for member_id, fetched in answers_of(rows, ANSWERED_S).items():
             if fetched is not None:
                 self._take_rows(member_id, *fetched)
+                _, boots[member_id], *_ = fetched
         for member_id, status in answers_of(statuses, ANSWERED_S).items():
             if status is not None:
                 self._writer.record("samples", self._samples.row(asked_ns, int(member_id), status["pid"], status))
+                if member_id in boots:
+                    self._machines.add(boots[member_id], Node(status["node_id"], status["node"]))
 
     def _clock_of(self, member_id: MemberId, peer: Any) -> _MemberClock | None:
         """Returns the run's clock, adjusted for this member, or None until the member has reported its machine.
@@ -422,6 +443,7 @@ def start_recorder(options: GroupOptions, began: str, deadline: Deadline) -> Non
         f"store {group!r} is running, but Ray has not started its recorder within {deadline.timeout_s:.0f} s: repeat "
         "the start, which waits for the recorder again"
     )
+    starter_pid = os.getpid()
     node_id, pin = this_node_id(), pin_here()  # a helper process may join another node of this machine
 
     def failed(why: str) -> RecorderUnreachable:
@@ -444,7 +466,7 @@ def start_recorder(options: GroupOptions, began: str, deadline: Deadline) -> Non
             raise too_slow
         actor_options = with_packages(with_priority_if_needed(recorder_options(group)))
         actor_class = ray.remote(RunRecorder).options(**actor_options, **pin)
-        actor, _ = create_or_find(recorder_name(group), lambda: actor_class.remote(*arguments))
+        actor, _ = create_or_find(recorder_name(group), lambda: actor_class.remote(*arguments, starter_pid))
         wait_for(actor, deadline)
 
     if (running := find_actor(recorder_name(group))) is not None:

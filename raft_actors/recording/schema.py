@@ -45,7 +45,10 @@ SKEW_CLOCK: Final = "skew_clock"
 STALL: Final = "stall"
 """The kind of the event at the end of a stall. Its details are the `process`, `ms` and `cpu_ms` (process.py)."""
 MACHINE: Final = "machine"
-"""The `process` of a stall that stands for a time in which other programs took the CPU."""
+"""The `process` of a stall that stands for a time in which other programs took the CPU. Its `node` is that machine's
+address, unless it is the recorder's machine."""
+LOAD_UNKNOWN: Final = "load_unknown"
+"""The kind of the event that says `why` the recorder could not measure a machine's load. It has a `node` likewise."""
 DISK: Final = "disk"
 """The `process` of a stall in which a member's log waited for its disk."""
 STALL_MS_MIN: Final = 250

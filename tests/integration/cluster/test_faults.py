@@ -462,7 +462,17 @@ class TestProcesses:
         assert c1.get("disk", timeout_s=PATIENT_S) == 1
 
 
-BY_CHANCE = {"stall", "waiting", "pressure", "disk_stuck", "disk_recovered", "join", "late", "unavailable"}
+BY_CHANCE = {
+    "stall",
+    "waiting",
+    "pressure",
+    "disk_stuck",
+    "disk_recovered",
+    "join",
+    "late",
+    "unavailable",
+    "load_unknown",
+}
 """The kinds of events, methods and outcomes that depend on the timing, or on the machine."""
 ONE_WAY = {"hello", "report_hashes"}
 """The calls whose answer is ignored. They are rare, so a short run may have none."""

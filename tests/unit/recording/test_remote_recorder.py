@@ -60,6 +60,12 @@ sys.exit(3)
 """A driver that ends long before the next batch is due."""
 
 
+@pytest.fixture(autouse=True)
+def no_load_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine, a run would have more events than a test has recorded."""
+    monkeypatch.setattr(recorder, "Machines", Mock())
+
+
 @pytest.mark.long
 def test_a_process_that_ends_sends_its_last_rows() -> None:
     ended = subprocess.run([sys.executable, "-c", LAST_ROWS], capture_output=True, text=True, timeout=60, check=False)
