@@ -21,6 +21,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import Context
 from functools import partial
+from time import clock_gettime, clock_gettime_ns  # a real lease keeps the real clock, even in a simulated task
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from raft_actors.common.system import clock_that_counts_sleep
@@ -47,12 +48,12 @@ together only if no lease of one outlasts the wait of another."""
 
 def lease_clock_ms() -> int:
     """Returns the time on `LEASE_CLOCK` in milliseconds."""
-    return time.clock_gettime_ns(LEASE_CLOCK) // 1_000_000
+    return clock_gettime_ns(LEASE_CLOCK) // 1_000_000
 
 
 def lease_clock_s() -> float:
     """Returns the time on `LEASE_CLOCK` in seconds."""
-    return time.clock_gettime(LEASE_CLOCK)
+    return clock_gettime(LEASE_CLOCK)
 
 
 class LeaseTiming(NamedTuple):

@@ -353,7 +353,7 @@ class Faults(RuleBuilder[str | None], Closing):
         The skew outlasts a kill. When it ends, the clock has the true rate again, and stays ahead or behind.
 
         A member's clock decides its timeouts, its read lease and, while it leads, when TTLs expire. A client judges and
-        renews its leases and locks by its clock. A task's also drives `time.monotonic`, `time.time`, `time.sleep` and
+        renews its leases and locks by its clock. A task's also drives the clocks of `time`, `time.sleep` and
         asyncio. A blocking call's `timeout_s`, `sim.now_s` and all times in the run stay true.
 
         Args:

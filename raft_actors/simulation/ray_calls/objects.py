@@ -10,10 +10,12 @@ import asyncio
 import io
 import os
 import pickle
+import time
 import traceback
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from functools import partial
+from types import BuiltinFunctionType
 from typing import Any, Final, NoReturn, TypeAlias, cast
 from weakref import WeakValueDictionary
 
@@ -116,6 +118,8 @@ class _Pickler(CloudPickler):  # type: ignore[misc]
     def persistent_id(self, part: Any) -> int | None:
         if isinstance(part, RefOrHandle):
             self.parts.append(part._for_receiver())  # type: ignore[attr-defined]
+        elif type(part) is BuiltinFunctionType and part.__self__ is time:
+            self.parts.append(lambda _: part)  # pickle would look it up by name, and find its replacement
         elif not isinstance(part, _NOT_PICKLED) and id(part) not in self.outside:
             return None
         elif isinstance(part, ray.ObjectRef | ActorHandle):

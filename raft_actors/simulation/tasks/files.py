@@ -15,12 +15,12 @@ import stat
 import sys
 import tempfile
 import threading
-import time
 import traceback
 import zlib
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from time import time_ns  # the real one, even in a task: it is compared with a file's times
 from types import CodeType, FrameType
 from typing import Any, Final
 
@@ -61,7 +61,7 @@ def state_of(path: str) -> object:
     """Of anything but a readable file, such as a folder or a pipe, the state is only whether it exists."""
     with suppress(OSError):
         if stat.S_ISREG((status := os.stat(path)).st_mode):
-            read = _content if time.time_ns() - status.st_ctime_ns > TICK_NS else _content.__wrapped__
+            read = _content if time_ns() - status.st_ctime_ns > TICK_NS else _content.__wrapped__
             return read(path, status.st_size, status.st_ctime_ns)
     return os.path.lexists(path)
 

@@ -14,10 +14,20 @@ from typing import Any, Final
 from raft_actors.simulation.threads import this_thread
 
 REPLACED: Final = (
-    *((time, "sleep"), (time, "time"), (time, "monotonic"), (asyncio, "run")),
+    *((time, clock + unit) for clock in ("time", "monotonic", "perf_counter", "clock_gettime") for unit in ("", "_ns")),
+    *((time, "sleep"), (asyncio, "run")),
     *((os, "_exit"), (os, "getpid"), (os, "kill")),
 )
 """A `TaskProcess` has a method for each, such as `time_sleep`."""
+
+
+def _clock_ids(*prefixes: str) -> frozenset[int]:
+    return frozenset(number for name, number in vars(time).items() if name.startswith(prefixes))
+
+
+WALL_CLOCKS: Final = _clock_ids("CLOCK_REALTIME", "CLOCK_TAI")
+MONOTONIC_CLOCKS: Final = _clock_ids("CLOCK_MONOTONIC", "CLOCK_BOOTTIME", "CLOCK_UPTIME")
+"""The other clocks of `time.clock_gettime` measure CPU time, and stay real."""
 
 _lock: Final = threading.Lock()
 _users: Final[set[object]] = set()

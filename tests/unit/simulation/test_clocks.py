@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import ray
 
 import raft_actors
 from raft_actors import ConfigError, FaultFailed, UnsupportedEnvironment, analysis, kv, simulate
 from raft_actors.analysis.stats.disturbances import stalls
+from raft_actors.common.clock import REAL
 from raft_actors.faults.control import Faults
 from raft_actors.simulation.simulation import Simulation
 from raft_actors.simulation.timeline import EventTimeline, MemberClock
@@ -89,6 +91,34 @@ class TestWhatAClockDecides:
             sim.faults.skew_clock("ann", 10, jump_s=2)
             assert sim.gather(task) == [pytest.approx((8, 8), abs=0.01)]
             assert sim.now_s - began_s == pytest.approx(1.5, abs=0.01)
+
+    @pytest.mark.parametrize("unit", ["", "_ns"])
+    @pytest.mark.parametrize(
+        "clock", ["time", "monotonic", "perf_counter", "CLOCK_MONOTONIC", "CLOCK_MONOTONIC_RAW", "CLOCK_REALTIME"]
+    )
+    def test_every_clock_of_elapsed_time_is_virtual_in_a_task(self, clock: str, unit: str) -> None:
+        name, ids = ("clock_gettime", [getattr(time, clock)]) if clock.isupper() else (clock, [])
+
+        def work() -> float:
+            began = getattr(time, name + unit)(*ids)
+            time.sleep(3)
+            return float(getattr(time, name + unit)(*ids) - began)
+
+        with simulate(members=1) as sim:
+            assert sim.gather(sim.task(work)) == [pytest.approx(3e9 if unit else 3)]
+
+    def test_cpu_time_and_the_clock_of_a_real_lease_stay_real_in_a_task(self) -> None:
+        def read() -> tuple[float, float]:
+            return time.clock_gettime(time.CLOCK_PROCESS_CPUTIME_ID), REAL.lease_clock_s()
+
+        with simulate(members=1) as sim:
+            readings = zip(read(), *sim.gather(sim.task(read)), read(), strict=True)
+        assert all(before <= in_task <= after for before, in_task, after in readings)
+
+    @pytest.mark.parametrize("clock", [time.perf_counter, time.monotonic])
+    def test_a_remote_function_may_hold_a_clock_that_was_imported_by_name(self, clock: Any) -> None:
+        with simulate(members=1) as sim:
+            assert sim.gather(sim.task(lambda: ray.get(ray.remote(lambda: clock).remote()))) == [clock]
 
     def test_the_timers_that_a_jump_passes_ring_in_their_order(self) -> None:
         timeline = EventTimeline()
