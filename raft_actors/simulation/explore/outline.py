@@ -26,13 +26,11 @@ class Outline:
     clients: list[str] = field(default_factory=list)
     """The labels, with those of the tasks. Ray's tasks and actors count only if they have called the store."""
     tasks: list[str] = field(default_factory=list)
-    drivers: set[str] = field(default_factory=set)
-    """The tasks that are never killed."""
     ray_tasks: set[str] = field(default_factory=set)
     """The tasks and actors with `@ray.remote`, whose death may end a job."""
     writes: list[Write] = field(default_factory=list)
     crash_points: dict[tuple[int, str], object] = field(default_factory=dict)
-    """The line of code at each point that `explore` defines, by its microsecond and task. With the drivers'."""
+    """The line of code at each point that `explore` defines, by its microsecond and task."""
     missed_crash_points: dict[str, Place | None] = field(default_factory=dict)
     """By task: a line that changes the outside world, in a turn with two such changes."""
     unreadable: type | None = None
@@ -46,10 +44,6 @@ class Outline:
     """How tasks have called the store, such as "submit", even after `heal`. "reply" means a remote call's end."""
     has_stale_reads: bool = False
     stall_points: list[StallPoint] = field(default_factory=list)
-
-    @property
-    def killable(self) -> list[str]:
-        return [task for task in self.tasks if task not in self.drivers]
 
 
 class _Watcher:
@@ -138,7 +132,6 @@ class _Watcher:
         outline.members = len(sim._world.genesis.configuration.members)
         silent = {label for label, task in sim._tasks.items() if task.is_remote} - self._callers
         outline.clients = [label for label in sim._recorder.clients if label not in silent]
-        outline.drivers = sim._ray.drivers  # a task may turn out to be one after `heal`
         outline.tasks = list(map(str, sim._tasks))
         outline.ray_tasks = {str(label) for label, task in sim._tasks.items() if not task.is_plain}
         outline.unreadable, outline.unwaiting_tasks = self._outside.unreadable, set(sim._unwaiting_tasks)
@@ -197,15 +190,15 @@ def _require_targets(outline: Outline, sim: Simulation[Any]) -> None:
             "heal(), so no fault could hit one: wait for them with ray.get in the driver, wait for the driver with "
             "sim.gather, and call sim.faults.heal() only before the final checks"
         )
-    sim._ray.variables.require_unchanged_closures(outline.killable)
-    if (kind := outline.unreadable) is not None and outline.killable:
+    sim._ray.variables.require_unchanged_closures(outline.tasks)
+    if (kind := outline.unreadable) is not None and outline.tasks:
         raise ConfigError(
             f"an object of sim.outside is or holds a {kind.__module__}.{kind.__qualname__}, whose changes explore "
             "cannot see, so no kill would follow them: let a list or a dict stand for it, or wrap it in a class whose "
             "__getstate__ returns its content"
         )
     for task, place in outline.missed_crash_points.items():
-        if task not in outline.drivers and not (sim._ray.batch_writes and task in outline.unwaiting_tasks):
+        if not (sim._ray.batch_writes and task in outline.unwaiting_tasks):
             raise ConfigError(  # for an unwaiting task, the run with `batch_writes=False` decides
                 f"the task {task!r} changes the outside world twice without waiting, near {place}, so no kill could "
                 "come between the changes: call time.sleep(0) after the first. If they are one atomic step, run in "

@@ -39,9 +39,8 @@ def crash_trials(*calm_runs: tuple[Trial, Outline]) -> list[Trial]:
     hits, turns = Counter[object](), list[tuple[int, Trial]]()
     for number, (calm, outline) in enumerate(calm_runs):
         for (at_us, task), line in outline.crash_points.items():
-            if task not in outline.drivers:
-                turns.append((hits[number, line], replace(calm, faults=[(at_us / 1e6, RESTART_S, "kill", task)])))
-                hits[number, line] += 1
+            turns.append((hits[number, line], replace(calm, faults=[(at_us / 1e6, RESTART_S, "kill", task)])))
+            hits[number, line] += 1
     return [trial for _, trial in sorted(turns, key=lambda turn: turn[0])]
 
 
@@ -79,9 +78,9 @@ def _aimed_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
 
 
 def _kill_rule(outline: Outline) -> Callable[[str], bool]:
-    """Returns whether one list may kill a task. Ray restarts no driver, and enough kills would end any job for good."""
+    """Returns whether one list may kill a task. Enough kills of Ray's tasks and actors would end any job."""
     kills = itertools.count(1)
-    return lambda task: task not in outline.drivers and (task not in outline.ray_tasks or next(kills) < JOB_RUNS_MAX)
+    return lambda task: task not in outline.ray_tasks or next(kills) < JOB_RUNS_MAX
 
 
 def _stalled_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:

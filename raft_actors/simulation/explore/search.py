@@ -45,7 +45,7 @@ def explore(
     """Runs a scenario in many simulations under random faults, and shrinks the first failure to the fewest faults.
 
     A first run has no faults, and shows the scenario's *crash points*: the moments before and after each write, remote
-    call and reply of a task or an actor, and after each change of a file or of an object of `sim.outside`. If writes
+    call and reply of a driver, task or actor, and after each change of a file or an object of `sim.outside`. If writes
     leave in batches or files change, a run with `batch_writes=False` adds the points in between. Every other run tries
     a kill at the next point. The remaining runs cut clients off; kill and pause the tasks; kill, pause and separate
     members; slow down disks; lose, repeat and reorder messages; and stall tasks briefly, to reorder their calls. Each
@@ -78,9 +78,8 @@ def explore(
     Returns:
         What was tried without finding a failure, which is no proof that there is none: the number of "runs", of
         "crash_points" and of "crash_points_tried", and in "faults" how many of each kind took effect. If all crash
-        points were tried, no single crash at a call breaks the first run's order of events. That excludes the tasks in
-        "drivers_never_killed": plain functions that use Ray. Pass `ray.remote(main)` to have them killed too. It
-        also excludes a crash within one call of a C library, and such a library's files outside the run's new folders.
+        points were tried, no single crash at a call breaks the first run's order of events. That excludes a crash
+        within one call of a C library, and such a library's files outside the run's new folders.
 
     Raises:
         Counterexample: A run has failed. The message has the remaining faults, the calls to the store around them, and
@@ -123,7 +122,7 @@ def _search(
             run, story = _run_of(recorded), frame_of(steps)
             raise Counterexample(message, code=code, faults=[], runs=0, run=run, story=story) from flaw
     calm_runs = [(replace(calm, calm_s=first.ended_s), outline)]
-    if outline.unwaiting_tasks - outline.drivers and calm.options.get("batch_writes", True):
+    if outline.unwaiting_tasks and calm.options.get("batch_writes", True):
         second, unbatched = _unbatched_run(first, outline)
         if unbatched.crash_points.keys() != outline.crash_points.keys():
             calm_runs.append((replace(second.trial, calm_s=second.ended_s), unbatched))
@@ -143,8 +142,7 @@ def _search(
     if tried_count and first_run(calm, AppliedCommands())[1].crash_points.keys() != outline.crash_points.keys():
         raise ConfigError(KEEPS_STATE.format("a last run without faults"))
     faults = dict(effective.most_common())
-    tried = {"runs": runs, "crash_points": len(crashes), "crash_points_tried": tried_count, "faults": faults}
-    return tried | {"drivers_never_killed": sorted(outline.drivers)}
+    return {"runs": runs, "crash_points": len(crashes), "crash_points_tried": tried_count, "faults": faults}
 
 
 def _unbatched_run(first: TrialResult, outline: Outline) -> tuple[TrialResult, Outline]:
@@ -162,7 +160,7 @@ def _unbatched_run(first: TrialResult, outline: Outline) -> tuple[TrialResult, O
         if _is_same(first, calm.run()):
             raise
     else:  # a task that finds its files from the first run may skip the changes that this run was to separate
-        if outline.missed_crash_points.keys() <= unbatched.unwaiting_tasks | outline.drivers:
+        if outline.missed_crash_points.keys() <= unbatched.unwaiting_tasks:
             return second, unbatched
     raise ConfigError(KEEPS_STATE.format("the second run"))
 

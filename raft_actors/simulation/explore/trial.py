@@ -63,10 +63,10 @@ class Trial:
             random.seed(self.seed)
             seeded_state = random.getstate()
             result = self._simulate(record_dir, is_exact)
-            ray, tasks = result.sim._ray, result.sim._tasks
-            killed = [each for each in sorted(ray.variables.suspects - ray.drivers) if tasks[each].processes[1:]]
+            variables, tasks = result.sim._ray.variables, result.sim._tasks
+            killed = [each for each in sorted(variables.suspects) if tasks[each].processes[1:]]
             if is_exact:
-                ray.variables.require_unchanged_closures(killed)
+                variables.require_unchanged_closures(killed)
             elif killed:  # another task may have made the change
                 self.run(is_exact=True)
             return result._replace(has_drawn=random.getstate() != seeded_state)

@@ -23,6 +23,7 @@ from typing import Any, Final
 from ray.actor import ActorClass
 from ray.remote_function import RemoteFunction
 
+from raft_actors.common.signatures import signature_of
 from raft_actors.errors import ConfigError
 from raft_actors.kv import cpython
 from raft_actors.simulation.places import is_users
@@ -30,12 +31,12 @@ from raft_actors.simulation.threads import this_thread
 
 CHANGED: Final = (
     "a task has changed {}, which survives a crash only in a simulation: change a copy, keep that state in an actor, "
-    "or get it from a module's function with functools.cache. If it stands for the outside world, or a driver collects "
-    "results in it, pass the object or its module to sim.outside"
+    "or get it from a module's function with functools.cache. If it collects results, return them from the task, and "
+    "get them from sim.gather. If it stands for the outside world, pass the object or its module to sim.outside"
 )
 FUNCTION_ATTRIBUTES: Final = ("__func__", "fget", "fset")
 """Where a static method, a class method and a property keep their functions."""
-CLOSURE: Final = "a variable in the closure or the partial of the task {!r}"
+CLOSURE: Final = "{} in the closure or the partial of the task {!r}"
 CACHE: Final[Any] = type(functools.cache(len))
 
 
@@ -50,11 +51,11 @@ class Variables(pickle.Pickler):
         self._arguments: list[tuple[str, int, object]] = []
         """Each task's arguments, as a named variable for the queue of `read`."""
         self._closures: dict[str, str] = {}
-        """The label of each task of `Simulation.task`, by the name of its closure."""
+        """The label of each task of `Simulation.task`, by the name of its closure and of each variable in that."""
         self._turns: set[str] = set()
         """Those of them that have had a turn since the last check."""
-        self.suspects: set[str] = set()
-        """Those whose closure has changed between two checks, with a turn of theirs in between."""
+        self.suspects: dict[str, str] = {}
+        """Those whose closure has changed between two checks, with a turn of theirs in between. With the variable."""
         self.is_exact = False
         """Whether a check separates the turns of any two of them. It is slow, but no task is suspected for another."""
         self.caches: dict[tuple[Any, str], Any] = {}
@@ -67,8 +68,8 @@ class Variables(pickle.Pickler):
         passed = [function, *arguments]
         passed += [each.__self__ for each in passed if isinstance(each, MethodType)]
         values = [each for each in passed if not isinstance(each, FunctionType | MethodType | functools.partial)]
-        self._arguments += [(f"an argument of the task {label!r}", 0, values), (CLOSURE.format(label), 0, passed)]
-        self._closures[CLOSURE.format(label)] = label
+        self._closures[closure := CLOSURE.format("a value", label)] = label
+        self._arguments += [(f"an argument of the task {label!r}", 0, values), (closure, 0, passed)]
         self._roots += passed
         self.is_check_due = True
 
@@ -91,14 +92,14 @@ class Variables(pickle.Pickler):
                 if key[0] not in self._closures:
                     this_thread.note_misuse(ConfigError(CHANGED.format(key[0])))
                 elif self._closures[key[0]] in self._turns:
-                    self.suspects.add(self._closures[key[0]])
+                    self.suspects.setdefault(self._closures[key[0]], key[0])
         self._turns.clear()
         return hashes
 
     def require_unchanged_closures(self, tasks: Iterable[str]) -> None:
-        """Raises `ConfigError`. Only the end of a run shows which tasks are drivers, so `check` cannot do that."""
+        """Raises `ConfigError`. Only a run's end shows which tasks a kill can hit, so `check` cannot do that."""
         for task in filter(self.suspects.__contains__, tasks):
-            raise ConfigError(f"the scenario cannot be explored: {CHANGED.format(CLOSURE.format(task))}")
+            raise ConfigError(f"the scenario cannot be explored: {CHANGED.format(self.suspects[task])}")
 
     def read(self, roots: object) -> dict[tuple[str, int], bytes]:
         """Returns a hash for each variable's name and namespace. A value without a name only leads to others."""
@@ -107,7 +108,7 @@ class Variables(pickle.Pickler):
         for name, space, value in self._queue:
             if not name or (name, space) not in hashes:
                 self.memo, self._hash = {key: (0, thing) for key, thing in self._outside.items()}, sha256()
-                self._is_in_closure = name in self._closures
+                self._task = self._closures.get(name)  # whose closure this is
                 with suppress(RecursionError):
                     self.dump(value)
                 hashes[name, space] = self._hash.digest()
@@ -123,20 +124,30 @@ class Variables(pickle.Pickler):
                 self._seen.add(thing)
                 self._find_variables(thing)
             if kind is FunctionType and is_users(thing):  # `ray.remote` sets a function's `__signature__`
-                cells = [cell.cell_contents for cell in thing.__closure__ or () if cell != CellType()]
-                return [id(thing), thing.__defaults__, thing.__kwdefaults__, vars(thing) | {"__signature__": 0}, cells]
-            is_local = self._is_in_closure and "<locals>" in getattr(thing, "__qualname__", "") and is_users(thing)
+                return [id(thing), vars(thing) | {"__signature__": 0}, self._held(thing, _variables_of(thing))]
+            is_local = self._task is not None and "<locals>" in getattr(thing, "__qualname__", "") and is_users(thing)
             methods = [each for each in vars(thing).values() if is_local and hasattr(type(each), "__get__")]
             return [id(thing), vars(thing).get("__wrapped__"), methods, is_local and thing.__bases__]
         if issubclass(kind, RemoteFunction | ActorClass):  # `Till.count += 1` sets an attribute of the latter
             return [kind, {name: each for name, each in vars(thing).items() if not name.startswith("_")}]
         if kind in (staticmethod, classmethod, property, itertools.count):  # these cannot be pickled
             return [repr(thing), *(getattr(thing, name, None) for name in FUNCTION_ATTRIBUTES)]
+        if kind is functools.partial:
+            return [thing.func, vars(thing), self._held(thing, _arguments_of(thing))]
         if kind is CACHE:
             return [thing.__wrapped__, thing.cache_info().currsize]
         if kind is GeneratorType:
             return [id(thing), inspect.getgeneratorstate(thing)]
         return self._state_of_object(thing, kind)
+
+    def _held(self, holder: object, variables: dict[str, object]) -> object:
+        """Returns what goes into the holder's hash. In a task's closure each variable gets its own, to be named."""
+        if self._task is None:
+            return variables
+        for name, value in variables.items():
+            self._closures[variable := CLOSURE.format(f"the variable {name!r}", self._task)] = self._task
+            self._queue.append((variable, id(holder), value))
+        return [id(holder), *variables]
 
     def _state_of_object(self, thing: Any, kind: type) -> list[Any]:
         package = str(kind.__module__).partition(".")[0]
@@ -176,6 +187,22 @@ class Variables(pickle.Pickler):
             self._queue.append(("" if is_local else f"{getattr(owner, '__name__', '')}.{name}", id(owner), value))
             if type(value) is CACHE and getattr(owner, "__dict__", {}).get(name) is value:
                 self.caches[owner, name] = value
+
+
+def _variables_of(function: FunctionType) -> dict[str, object]:
+    """Returns the variables of its closure and its defaults. A variable that is still unbound is an empty list."""
+    code, defaults = function.__code__, function.__defaults__ or ()
+    cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
+    variables: dict[str, object] = {name: [] if cell == CellType() else [cell.cell_contents] for name, cell in cells}
+    variables.update(zip(reversed(code.co_varnames[: code.co_argcount]), reversed(defaults), strict=False))
+    return variables | (function.__kwdefaults__ or {})
+
+
+def _arguments_of(call: functools.partial[Any]) -> dict[str, object]:
+    """Returns the arguments by the names of their parameters, as far as the function has a signature."""
+    with suppress(TypeError, ValueError):
+        return dict(signature_of(call.func).bind_partial(*call.args, **call.keywords).arguments)
+    return {"*args": call.args, **call.keywords}
 
 
 def pickled_parts(thing: Any) -> list[Any]:

@@ -40,9 +40,11 @@ def run_file(name: str, module: str = "__main__", **names: Any) -> dict[str, Any
 def program_of(name: str) -> Program:
     """Its scenario fails unless the file prints what it prints on Ray."""
 
+    def driver() -> str:
+        run_file(name, print=partial(print, file=(output := StringIO())))
+        return output.getvalue()
+
     def scenario(sim: Sim) -> None:
-        output = StringIO()
-        sim.gather(sim.task(partial(run_file, name, print=partial(print, file=output)), label="driver"))
-        assert output.getvalue() == PRINTS[name]
+        assert sim.gather(sim.task(driver, label="driver")) == [PRINTS[name]]
 
     return Program(scenario, run_file(name, "counter")["Counter"] if name == "counter.py" else None)

@@ -19,7 +19,8 @@ from raft_actors.simulation.explore import schedule, shrinking
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import first_run
 from raft_actors.simulation.explore.trial import Trial
-from tests.support.simulation.crash_bugs import README_BUGS
+from tests.support.simulation.crash_bugs import README_BUGS, paid_once, pay
+from tests.support.simulation.no_real_ray import allow_ray_init
 from tests.support.simulation.planted_bugs import Sim
 
 pytestmark = pytest.mark.long
@@ -67,25 +68,36 @@ class TestCrashPoints:
             assert [each[2] for each in failure_of(README_BUGS[name].wrong.scenario, seed=seed, runs=6).faults] == [
                 "kill"
             ]
-        tried = explore(README_BUGS[name].corrected.scenario, members=1, runs=6)
+        tried = explore(README_BUGS[name].corrected.scenario, members=1, runs=10)
         assert tried["crash_points_tried"] == tried["crash_points"] > 0
 
-    def test_they_lie_on_both_sides_of_a_write_and_before_a_reply_but_not_in_a_driver(self) -> None:
+    def test_they_lie_on_both_sides_of_a_write_and_before_a_reply(self) -> None:
         counts = []
 
         def main() -> None:
-            kv.connect(timeout_s=None).put("began", True)
             ray.get(Teller.remote().add.remote("a", "b"))
 
         def scenario(sim: Sim) -> None:
             sim.gather(sim.task(main, at_most_once=True))
             sim.faults.heal()
             sim.sleep(0.1)  # a write that was sent is still on its way
-            counts.append(sim.connect().count() - 1)
+            counts.append(sim.connect().count())
 
-        tried = explore(scenario, members=1, runs=10)
-        assert (tried["crash_points"], tried["crash_points_tried"]) == (5, 5)
-        assert sorted(counts[1:-1:2]) == [0, 1, 1, 2, 2]  # the first and the last run have no fault
+        tried = explore(scenario, members=1, runs=14)
+        assert (tried["crash_points"], tried["crash_points_tried"]) == (5 + 2, 7)  # the driver's call has two
+        assert sorted(counts[1:-1:2]) == [0, 0, 1, 1, 2, 2, 2]  # the first and the last run have no fault
+
+    @pytest.mark.parametrize("ray_call", ["init", "get_runtime_context"])
+    def test_a_driver_is_killed_like_any_task(self, ray_call: str, monkeypatch: pytest.MonkeyPatch) -> None:
+        def main(is_fixed: bool) -> None:
+            getattr(ray, ray_call)()
+            pay(is_fixed)
+
+        allow_ray_init(monkeypatch)
+        failure = failure_of(functools.partial(paid_once, main, False), runs=6)
+        assert [each[2:] for each in failure.faults] == [("kill", "task-1")]
+        tried = explore(functools.partial(paid_once, main, True), members=1, runs=6)
+        assert tried["crash_points_tried"] == tried["crash_points"] > 0
 
     @pytest.mark.parametrize("is_async", [False, True])
     def test_they_take_half_of_the_runs_and_hit_each_line_first(self, is_async: bool) -> None:
@@ -168,7 +180,7 @@ class TestCrashPoints:
 
         assert fails_at_a_crash_point(scenario)
 
-    @pytest.mark.parametrize("kind", ["plain", "coroutine", "remote", "loop"])
+    @pytest.mark.parametrize("kind", ["plain", "coroutine", "remote", "driver", "loop"])
     def test_two_changes_without_a_wait_are_rejected_and_the_advice_finds_the_bug(self, kind: str) -> None:
         def send(sent: list[str], marks: dict[str, int], waits: bool) -> None:
             if not marks:
@@ -188,7 +200,11 @@ class TestCrashPoints:
             def main(*arguments: Any) -> None:
                 ray.get(ray.remote(send).remote(*arguments))
 
-            work = {"plain": send, "coroutine": send_async, "remote": main, "loop": send_each}[kind]
+            def driver(*arguments: Any) -> None:
+                ray.put(1)
+                send(*arguments)
+
+            work = {"plain": send, "coroutine": send_async, "remote": main, "driver": driver, "loop": send_each}[kind]
             sim.connect(timeout_s=None).get("a")
             sim.gather(sim.task(work, sent := sim.outside(list[str]()), sim.outside(dict[str, int]()), waits))
             assert "".join(sent) == "hello"
@@ -197,7 +213,7 @@ class TestCrashPoints:
             explore(lambda sim: scenario(sim, waits=False), members=1)
         assert fails_at_a_crash_point(lambda sim: scenario(sim, waits=True))
 
-    def test_a_method_of_the_outside_object_is_one_change_and_a_driver_needs_no_wait(self) -> None:
+    def test_a_method_of_the_outside_object_is_one_change(self) -> None:
         class Mail:
             def __init__(self) -> None:
                 self.sent, self.ids = list[str](), set[int]()
@@ -210,11 +226,10 @@ class TestCrashPoints:
         def main(mail: Mail) -> None:
             ray.get(ray.remote(lambda: mail.send_once(1)).remote())
             mail.send_once(2)
-            mail.send_once(3)
 
         def scenario(sim: Sim) -> None:
             sim.gather(sim.task(main, mail := sim.outside(Mail())))
-            assert len(mail.sent) == 3
+            assert len(mail.sent) == 2
 
         assert explore(scenario, members=1, runs=6)["crash_points_tried"] >= 1
 
@@ -323,7 +338,7 @@ class TestJobs:
                 Teller.options(name="teller", lifetime="detached").remote()
             ray.get(ray.get_actor("teller").add.remote("a"))
 
-        failure = failure_of(lambda sim: sim.gather(sim.task(main)), runs=2)
+        failure = failure_of(lambda sim: sim.gather(sim.task(main)), runs=12)
         assert "an injected kill has used up the retries" in str(failure)
         assert str(failure).count("so the job is submitted again") == 2
 

@@ -123,7 +123,6 @@ class TestFailures:
         assert "at 0 s, for 6 s: client 'ann' is cut off" in str(failure), "the call's timeout ends at 5.1 s"
         assert "On Ray" not in str(failure)
         tried = explore(lambda sim: sim.connect("ann", timeout_s=None).put("a", 1), members=1, runs=2)
-        assert tried.pop("drivers_never_killed") == []
         assert tried == {"runs": 2, "crash_points": 0, "crash_points_tried": 0, "faults": {"isolate": 2}}
 
     def test_a_lease_that_ends_gets_advice_that_works(self, monkeypatch: pytest.MonkeyPatch) -> None:

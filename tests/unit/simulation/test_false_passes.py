@@ -163,19 +163,22 @@ def run_without_faults(scenario: Callable[[Sim], object]) -> None:
 
 class TestClosures:
     @pytest.mark.parametrize(
-        "make",
+        ("make", "name"),
         [
-            lambda state: lambda: order(state),
-            lambda state: functools.partial(order, state),
-            lambda state: functools.partial(order, remembered=state),
-            lambda state: lambda remembered=state: order(remembered),
-            lambda state: functools.partial(lambda work: work(), lambda: order(state)),
-            with_nonlocal,
-            with_local_class,
+            (lambda state: lambda: order(state), "state"),
+            (lambda state: lambda: (ray.put(1), order(state)), "state"),
+            (lambda state: functools.partial(order, state), "remembered"),
+            (lambda state: functools.partial(order, remembered=state), "remembered"),
+            (lambda state: lambda unchanged=(), kept=state: order(kept), "kept"),
+            (lambda state: lambda *, kept=state: order(kept), "kept"),
+            (lambda state: functools.partial(lambda work: work(), lambda: order(state)), "state"),
+            (with_nonlocal, "count"),
+            (with_local_class, "state"),
         ],
     )
-    def test_a_change_is_rejected(self, make: Any) -> None:
-        with pytest.raises(ConfigError, match=r"closure or the partial of the task 'task-1',.*sim\.outside"):
+    def test_a_change_is_rejected_with_the_variables_name(self, make: Any, name: str) -> None:
+        said = rf"variable '{name}' in the closure or the partial of the task 'task-1',.*sim\.outside"
+        with pytest.raises(ConfigError, match=said):
             run_without_faults(lambda sim: sim.gather(sim.task(make({}))))
 
     def test_the_advice_is_accepted(self) -> None:
@@ -194,23 +197,21 @@ class TestClosures:
         with pytest.raises(ConfigError, match="closure"):
             explore(scenario, members=1, runs=4)
 
-    def test_a_driver_and_a_final_check_collect_results_and_the_pass_names_the_driver(self) -> None:
+    def test_a_driver_returns_its_results_and_a_final_check_may_collect_them(self) -> None:
+        def main() -> list[object]:
+            return [kv.connect(timeout_s=None).get("a"), ray.get(ray.remote(lambda: 7).remote())]
+
         def scenario(sim: Sim) -> None:
-            results = list[object]()
-
-            def main() -> None:
-                results.append(kv.connect(timeout_s=None).get("a"))
-                results.append(ray.get(ray.remote(lambda: 7).remote()))
-
-            sim.gather(sim.task(main, label="main"))
+            [results] = sim.gather(sim.task(main))
             sim.faults.heal()
             sim.gather(sim.task(lambda: results.append(8)))
             assert results == [None, 7, 8]
 
-        assert explore(scenario, members=1, runs=2)["drivers_never_killed"] == ["main"]
+        tried = explore(scenario, members=1, runs=8)
+        assert tried["crash_points_tried"] == tried["crash_points"] > 1
 
     @pytest.mark.parametrize("changer", ["driver", "worker", "restarted worker"])
-    def test_only_a_change_by_the_killed_task_itself_is_rejected(self, changer: str) -> None:
+    def test_the_error_names_the_task_that_has_changed_a_shared_variable(self, changer: str) -> None:
         def scenario(sim: Sim) -> None:
             results = list[object]()
 
@@ -220,16 +221,12 @@ class TestClosures:
                     results.append(0)
 
             def main() -> None:
-                results.append("before it uses Ray")
-                results.append(ray.get(ray.put(7)))
+                results.extend([ray.get(ray.put(7))] * (changer == "driver"))
 
-            sim.gather(sim.task(work, label="work"), sim.task(main))
+            sim.gather(sim.task(work, label="worker"), sim.task(main, label="driver"))
 
-        if changer == "driver":
-            assert explore(scenario, members=1, runs=4)["crash_points_tried"] == 2
-        else:
-            with pytest.raises(ConfigError, match="closure or the partial of the task 'work'"):
-                explore(scenario, members=1, runs=4)
+        with pytest.raises(ConfigError, match=f"'results' in the closure .* task '{changer.rsplit(maxsplit=1)[-1]}'"):
+            explore(scenario, members=1, runs=4)
 
 
 class Ledger(ABC):  # noqa: B024
@@ -261,9 +258,7 @@ class TestOutside:
             with pytest.raises(ConfigError, match=rf"holds a \S*{kind.replace('part', 'Wrapper')}, .*__getstate__"):
                 run_without_faults(lambda sim: (sim.outside(thing), sim.gather(sim.task(lambda: order({})))))
             if kind == "Connection":
-                run_without_faults(
-                    lambda sim: (sim.outside(thing), sim.gather(sim.task(lambda: (ray.put(1), order({})))))
-                )
+                run_without_faults(lambda sim: (sim.outside(thing), sim.connect().put("a", 1)))
 
     def test_the_advice_finds_the_bug_and_locks_do_no_harm(self) -> None:
         def pay(ledger: Ledger) -> None:
