@@ -22,7 +22,7 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient, end_client
 from raft_actors.common.clock import NO_LEASE
 from raft_actors.errors import ConfigError, UnknownStore
-from raft_actors.kv.config import Limits
+from raft_actors.kv.config import Config, Limits
 from raft_actors.kv.recipes.renewal import Renewer
 
 
@@ -51,6 +51,9 @@ class StandIn(Protocol):
         """Returns the milliseconds since 1970 by the test's clock. Takes no lock."""
 
     def make_client(self) -> GroupClient: ...
+
+    def adopt(self, config: Config) -> None:
+        """Applies the limits of a start, and changes `limits` in place. Raises `ConfigError` if it has other ones."""
 
 
 class StoreScope(StoreBackend):
@@ -117,6 +120,10 @@ class InMemory(StoreScope, ProvidedBackend):
 
     def name_of(self, name: str) -> str:
         return self.name
+
+    def adopt(self, options: object, config: Config | None) -> None:
+        if config is not None:
+            self.stand_in.adopt(config)
 
     def time_of_day_ms(self) -> int:
         return self.stand_in.time_of_day_ms()

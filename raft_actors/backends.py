@@ -27,12 +27,13 @@ from raft_actors.client.submitted import wait_for_submitted
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_or_default_s
 from raft_actors.common.clock import ACTOR_LEASE_S, ACTOR_LEASE_WAIT_S, COUNTS_SLEEP, LeaseTiming
 from raft_actors.errors import ConfigError
-from raft_actors.network.actors import connection, head_timeout, runtime_context
+from raft_actors.network.actors import connection, find_actor, head_timeout, result_of, runtime_context
 from raft_actors.network.ray_internals import is_ray_client
 
 if TYPE_CHECKING:
     from raft_actors.cluster.caller.first_write import StartCall
     from raft_actors.cluster.caller.membership import Members
+    from raft_actors.cluster.settings.options import GroupOptions
 
 
 class Precedence(IntEnum):
@@ -172,7 +173,11 @@ class ProvidedBackend(StoreBackend):
 
     def start[T](self, call: StartCall[T]) -> T:
         with self.connecting():
-            return call.attach()
+            return call.attach(self.adopt)
+
+    def adopt(self, options: GroupOptions, config: Any) -> None:
+        """Applies the limits of a valid start (kv/testing/limits.py). `config` is the start's argument, or None."""
+        raise NotImplementedError
 
     def stop(self, name: str, **options: Any) -> None:
         pass
@@ -194,9 +199,21 @@ class _CrashTestRun(ProvidedBackend):
     def name_of(self, name: str) -> str:
         return name_on_ray(name)
 
+    def adopt(self, options: GroupOptions, config: Any) -> None:
+        """A store on Ray cannot change its limits. So the test starts it again with these, and repeats the run."""
+        if config is not None:
+            monitor = find_actor(monitor_name(self.name_of(options.group)))
+            result_of(monitor.hear.remote(runtime_context().namespace, "start", config), MONITOR_TIMEOUT_S)
+
 
 CRASH_TEST_PREFIX: Final = "kv-crash-test-"
 """How the name of such a store begins. A run's namespace is the store's name, a colon and a number."""
+MONITOR_TIMEOUT_S: Final = 120.0
+
+
+def monitor_name(store: str) -> str:
+    """Returns the name of the actor that follows the runs of a crash test."""
+    return f"{store}:monitor"
 
 
 def crash_test_store() -> str | None:

@@ -50,11 +50,15 @@ class MemoryGroup:
     """A group with one member per state machine. Any member can append, and all apply at once. Not thread-safe."""
 
     def __init__(
-        self, machines: Sequence[StateMachine], sessions: SessionLimits, limits: HostLimits | None = None
+        self,
+        machines: Sequence[StateMachine],
+        sessions: SessionLimits,
+        limits: HostLimits | None = None,
+        make_applier: Callable[..., Applier] = Applier,
     ) -> None:
         self.members = tuple(map(MemberId, range(len(machines))))
         self.machines = list(machines)
-        self.appliers = [Applier(machine, sessions, limits) for machine in machines]
+        self.appliers = [make_applier(machine, sessions, limits) for machine in machines]
         for applier in self.appliers:
             applier.attach(EPOCH)
         self.cluster_id = os.urandom(16)

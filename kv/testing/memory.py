@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterator
-from typing import Final
+from dataclasses import replace
+from typing import Final, cast
 
 from raft_actors.client.sender import GroupClient
 from raft_actors.common.checks import checked, typed
@@ -14,15 +15,15 @@ from raft_actors.common.process import repeating
 from raft_actors.core.entries import Command
 from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client
-from raft_actors.kv.config import Config
+from raft_actors.kv.config import Config, Limits
 from raft_actors.kv.protocol.commands import encode_skip
 from raft_actors.kv.recipes.lease import unsettled_leases
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.testing.clock import ManualClock
 from raft_actors.kv.testing.group import NO_DEADLINE_MS, MemoryGroup, MemoryServers
+from raft_actors.kv.testing.limits import AdoptedLimits
 from raft_actors.network.names import check_group
 from raft_actors.protocol.batches import join_batches, raw_batch
-from raft_actors.server.settings import HostLimits
 
 EXPIRE_S: Final = 0.25
 """Real seconds between checks for idle watchers. They need regular answers, or they conclude that the store is silent.
@@ -44,7 +45,8 @@ def memory_store(
 
     Args:
         name: The store's name.
-        config: The store's limits and session settings. Defaults to `Config()`.
+        config: The store's limits and session settings. Defaults to `Config()`, with the limits that a
+            `kv.start` passes, from that call on. A start with other limits than these raises `ConfigError`.
         clock: The store's clock. Defaults to a new `ManualClock`. Several stores may share one clock.
         any_name: Whether clients find this store under any name, except the names of other in-memory stores.
 
@@ -62,10 +64,10 @@ class _MemoryStore(MemoryServers):
     """The servers of a store of one member, as a `StandIn`."""
 
     def __init__(self, name: str, config: Config, clock: ManualClock) -> None:
-        limits = HostLimits(proposal_bytes_max=config.raft.proposal_bytes_max)
-        super().__init__(MemoryGroup([KVMachine(config.limits)], config.sessions, limits))
+        self._adopted = adopted = AdoptedLimits(replace(config.raft), config.sessions, config.limits)
+        super().__init__(MemoryGroup([KVMachine(config.limits)], config.sessions, make_applier=adopted.make_applier))
         self.name = name
-        self.limits = config.limits
+        self.limits = cast("Limits", adopted.limits)
         self.renewer = clock._renewer
         self.alarms = clock._alarms
         self._clock = clock
@@ -78,6 +80,10 @@ class _MemoryStore(MemoryServers):
 
     def make_client(self) -> GroupClient:
         return GroupClient(self.name, self)
+
+    def adopt(self, config: Config) -> None:
+        with self.lock:
+            self._adopted.adopt(config.raft, config.sessions, config.limits)
 
     def applied(self) -> None:
         with self.lock:

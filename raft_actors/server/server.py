@@ -108,6 +108,9 @@ NO_READ_INDEX: Final = Unknown(why="the peer did not answer")
 class Server:
     """One member's state machine and its callers."""
 
+    make_applier: Callable[..., Applier] = Applier
+    """A simulation replaces it, so that a start can change the limits of its running store."""
+
     def __init__(
         self,
         group: str,
@@ -283,7 +286,7 @@ class Server:
     def _new_applier(self, settings: bytes) -> Applier:
         decoded = decode_settings(settings)
         machine = self._create_machine(decoded.machine)
-        return Applier(machine, decoded.sessions, self._host_limits, self._ended, self.versions)
+        return self.make_applier(machine, decoded.sessions, self._host_limits, self._ended, self.versions)
 
     # -- the periodic check --------------------------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn
 
 from raft_actors.backends import Precedence, ProvidedBackend, StoreBackend, install, installed_backends, uninstall
 from raft_actors.client.shared_client import thread_guard
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.network.names import SIMULATED
 from raft_actors.simulation.threads import real_store_rejected, reject_real_client, this_thread
 
@@ -32,6 +33,10 @@ class _InTasks(ProvidedBackend):
     def connect[T](self, kind: Callable[..., T], name: str, *_: Any, label: object, **options: Any) -> T:  # type: ignore[override]
         this_thread.task.use_store(name)
         return this_thread.task.connect(kind, **options)  # type: ignore[no-any-return]  # with the task's label
+
+    def adopt(self, options: GroupOptions, config: object) -> None:
+        this_thread.task.use_store(options.group)
+        this_thread.task.adopt_start(options)
 
     def membership(self, name: str) -> Any:
         this_thread.task.use_store(name)

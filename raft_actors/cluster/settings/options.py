@@ -300,8 +300,8 @@ class GroupOptions:
             "storage_options": self.archive and dict(self.archive.storage_options),
             "restore_from": self.restore_from and self.restore_from.storage_path,
             "has_user_class": self.has_user_class,
-            "state_machine": _name_of(self.machine),
-            "storage": _name_of(self.open_storage),
+            "state_machine": name_of_code(self.machine),
+            "storage": name_of_code(self.open_storage),
         }
         return cast(RunningOptions, values)
 
@@ -315,7 +315,7 @@ class GroupOptions:
         return replace(self, **defaults, expected={})
 
 
-def _name_of(code: object) -> str:
+def name_of_code(code: object) -> str:
     """Omits the module, because one program may import a class that another defines in its `__main__`.
 
     Also omits what encloses a class, such as `main.<locals>.`, because a class that is pickled by value loses that.

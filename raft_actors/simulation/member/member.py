@@ -134,7 +134,9 @@ class SimulatedMember(ServersMember, InvitableMember):
 
     def _new_server(self) -> ServerProcess:
         limits = HostLimits(proposal_bytes_max=self.world.config.proposal_bytes_max)
-        return ServerProcess(self, self._make_machine, limits)
+        process = ServerProcess(self, self._make_machine, limits)
+        process.server.make_applier = self.world.make_applier
+        return process
 
     def kill_server(self) -> None:
         """Kills the server, which loses its state."""

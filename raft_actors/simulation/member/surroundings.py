@@ -15,6 +15,7 @@ from raft_actors.core.types import CoreSettings, MemberId, RpcId
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.snapshots.files import FileOrder
 from raft_actors.protocol.codec import Codec
+from raft_actors.server.applier import Applier
 from raft_actors.simulation.disks import DiskSyncs
 from raft_actors.simulation.durations import Durations, draw_us
 from raft_actors.simulation.observer import ObservedCall, Observer
@@ -141,6 +142,7 @@ class TimedSurroundings(Surroundings):
     timeline: EventTimeline
     durations: Durations
     syncs: DiskSyncs
+    make_applier: Callable[..., Applier] = Applier
 
     def socket_us(self) -> int:
         """Draws the time of a message between a peer and its server."""

@@ -95,6 +95,20 @@ def test_each_run_has_fresh_state_and_names_and_never_reaches_the_real_store() -
 
 @pytest.mark.slow_cluster
 @pytest.mark.usefixtures("forked_drivers")
+def test_a_start_in_a_run_is_checked_and_its_limits_apply_unless_the_test_has_others() -> None:
+    def scenario(actor: Any) -> None:
+        with pytest.raises(kv.ConfigError, match="members=99"):
+            kv.start("jobs", members=99)
+        kv.start("jobs", config=kv.Config(limits=kv.Limits(value_bytes_max=2**21))).put("large", bytes(2**21))
+        three_steps(actor)
+
+    assert survives(subjects.OwnSeed, scenario, max_crashes=1, compare_with_plain=False)
+    with pytest.raises(kv.ConfigError, match="value_bytes_max: given 2097152, running 4194304"):
+        survives(subjects.OwnSeed, scenario, config=kv.Config(raft=FAST, limits=kv.Limits(value_bytes_max=2**22)))
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.usefixtures("forked_drivers")
 def test_containers_that_are_saved_as_diffs_pass() -> None:
     @dataclass(frozen=True)
     class Visit:

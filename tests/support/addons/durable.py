@@ -160,6 +160,9 @@ class DurableRig:
         """The job of that actor."""
         self._crashed: list[Calls] = []
 
+    def adopt(self, config: object) -> None:
+        raise AssertionError("no test starts this store with a config")
+
     def crash(self, actor: object) -> None:
         """From now on the object's requests do not reach the store. Its open calls raise `Exited`."""
         self._crashed.append(live(actor).current.store._calls)

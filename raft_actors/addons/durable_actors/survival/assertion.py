@@ -82,7 +82,8 @@ def assert_survives_crashes(
         seed: Chooses that sample.
         timeout_s: Seconds after which a run counts as hung, not counting the actor's starts. None: no limit.
         start_timeout_s: Seconds for the actor's start and restart in one run together. None: no limit.
-        config: The settings of the test's store. Defaults to `Config()`.
+        config: The settings of the test's store. Defaults to `Config()`, with the limits that a run passes to
+            `kv.start`.
         on_progress: Called with a line of text before each run. By default, the lines are printed to stderr.
 
     Returns:
@@ -90,8 +91,8 @@ def assert_survives_crashes(
 
     Raises:
         CrashTestFailed: A run has failed. This is an `AssertionError` that names the crash point and the difference.
-        ConfigError: The class is not durable, an argument is invalid or cannot be pickled, or the test also uses the
-            fixture `kv_store`.
+        ConfigError: The class is not durable, an argument is invalid or cannot be pickled, the test also uses the
+            fixture `kv_store`, or a run passes `kv.start` other limits than those in `config`.
         StartTimeout: The test's store did not start in time.
 
     Example:

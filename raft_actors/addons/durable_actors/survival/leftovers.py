@@ -14,8 +14,7 @@ from typing import Final
 import ray
 
 from raft_actors.addons.durable_actors.process import actor_internals, placement_groups
-from raft_actors.addons.durable_actors.survival.probe import monitor_name
-from raft_actors.backends import CRASH_TEST_PREFIX
+from raft_actors.backends import CRASH_TEST_PREFIX, monitor_name
 from raft_actors.errors import ConfigError, RaftActorsError, Timeout
 from raft_actors.kv.lifecycle import shutdown
 from raft_actors.network import ray_internals

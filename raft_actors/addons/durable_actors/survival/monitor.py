@@ -9,7 +9,7 @@ crash.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 Moment: TypeAlias = Literal["before commit", "after commit", "at the end of read-only call"]
 
@@ -56,6 +56,8 @@ class RunNotes:
     """What the pickles of the attributes left out at the crash."""
     needs_decorator: bool = False
     """Whether `kv.atomic` or `kv.enqueue` was given an object that is not durable, as in a run of the plain class."""
+    configs: list[Any] = field(default_factory=list)
+    """Each different `config` that the run has passed to `kv.start`."""
 
 
 class CrashMonitor:
@@ -85,6 +87,12 @@ class CrashMonitor:
 
     def _on_scenario_end(self) -> None:
         self._notes.has_ended = True
+
+    # -- from any process of the run ----------------------------------------------------------------------------------
+
+    def _on_start(self, config: object) -> None:
+        if config not in self._notes.configs:
+            self._notes.configs.append(config)
 
     # -- from the actor -----------------------------------------------------------------------------------------------
 

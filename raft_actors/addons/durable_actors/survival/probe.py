@@ -17,7 +17,7 @@ import os
 import reprlib
 import signal
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any
 
 from raft_actors.addons.durable_actors.calls.methods import WRAPPED, is_generator, within
 from raft_actors.addons.durable_actors.process import actor_internals, probing
@@ -26,15 +26,9 @@ from raft_actors.addons.durable_actors.state.changes.attributes import saved_att
 from raft_actors.addons.durable_actors.state.warnings.losses import find_losses
 from raft_actors.addons.durable_actors.survival.monitor import CONSTRUCTOR, LISTED_MAX
 from raft_actors.addons.durable_actors.wrapping.wrappers import SETTINGS, instance_of
-from raft_actors.backends import crash_test_store
+from raft_actors.backends import MONITOR_TIMEOUT_S, crash_test_store, monitor_name
 from raft_actors.kv.errors import Interrupted
 from raft_actors.network.actors import find_actor, result_of, runtime_context
-
-MONITOR_TIMEOUT_S: Final = 120.0
-
-
-def monitor_name(store: str) -> str:
-    return f"{store}:monitor"
 
 
 @functools.cache

@@ -8,6 +8,7 @@ returns how the scenario ended.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import os
 import pickle
@@ -27,9 +28,9 @@ from raft_actors.addons.durable_actors.store import Client, Config, unreserved
 from raft_actors.addons.durable_actors.survival.driver import RunOrder, ScenarioEnding
 from raft_actors.addons.durable_actors.survival.leftovers import CLEAN_UP_S, clear_job, remove_abandoned_stores
 from raft_actors.addons.durable_actors.survival.monitor import CrashMonitor, CrashPoint, RunNotes
-from raft_actors.addons.durable_actors.survival.probe import MONITOR_TIMEOUT_S, monitor_name
 from raft_actors.addons.durable_actors.survival.verdict import ScenarioRun
-from raft_actors.backends import CRASH_TEST_PREFIX
+from raft_actors.backends import CRASH_TEST_PREFIX, MONITOR_TIMEOUT_S, monitor_name
+from raft_actors.kv.testing.limits import adopted_config
 from raft_actors.kv.testing.on_ray import connected_ray, ray_store
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import (
@@ -74,14 +75,18 @@ class ScenarioRunner:
     """Makes one run at a time."""
 
     def __init__(self, name: str, config: Config | None, store_stack: contextlib.ExitStack, monitor: Any) -> None:
-        self._name, self._config, self._store_stack, self._monitor = name, config, store_stack, monitor
+        self._name, self._config, self._store_stack, self._monitor = name, config or Config(), store_stack, monitor
         self._numbers = itertools.count(1)
         self._start_store()
 
     def run(
         self, case: bytes, timeout_s: float, start_timeout_s: float, *, is_plain: bool, crash_at: CrashPoint | None
     ) -> ScenarioRun:
-        """`case`: the pickled `CrashTestCase`."""
+        """`case`: the pickled `CrashTestCase`.
+
+        If the run passes new limits to `kv.start`, it is repeated on a store with those. That ends, because a limit
+        leaves its default only once. Raises `ConfigError` if the test has set different limits.
+        """
         self._empty_store()
         order = RunOrder(
             address=runtime_context().gcs_address,
@@ -96,6 +101,10 @@ class ScenarioRunner:
             with self._job(folder) as driver:
                 has_ended = self._wait(driver, timeout_s, start_timeout_s, is_plain=is_plain)
                 notes = self._notes(with_points=True)
+            if (config := functools.reduce(adopted_config, notes.configs, self._config)) != self._config:
+                self._config = config
+                self._start_store()
+                return self.run(case, timeout_s, start_timeout_s, is_plain=is_plain, crash_at=crash_at)
             if (file := Path(folder, "ending")).exists():
                 return ScenarioRun(pickle.loads(file.read_bytes()), notes)
         trace = f"the scenario's process has exited with code {driver.returncode}"
