@@ -122,11 +122,12 @@ class Actor:
         self.has_name = True
         self.number, self.label = next(self._cluster.numbers), self._cluster.new_label(cls.__name__)
         restarts, self._crash = Retries(options.get("max_restarts", 0)), partial(self.die, is_crash=True)
-        self.task = self._cluster.start_process(self.label, owner, self._serve, restarts, self._crash)
+        is_detached = options.get("lifetime") == "detached"
+        self.task = self._cluster.start_process(self.label, owner, self._serve, restarts, self._crash, is_detached)
         self._cluster.actors[self.label] = self
         if "name" in options:
             self._cluster.names[options.get("namespace", owner.namespace), options["name"]] = self
-        if options.get("lifetime") != "detached":
+        if not is_detached:
             owner.owned[self.die] = None
 
     def first_handle(self, owner: RayWorker) -> SimulatedHandle:
@@ -208,7 +209,6 @@ class Actor:
 
     def _serve(self, worker: RayWorker) -> None:
         process = worker.process
-        worker.is_detached |= self.options.get("lifetime") == "detached"
         process.at_kill.append(self._lose_sent_calls)
         self._creation.when_ready(worker.wake)
         process.wait_until(lambda: self._creation.missing_argument() is None, None)

@@ -133,7 +133,9 @@ class VirtualRay:
         if process.label in self.drivers and (worker := self._workers.pop(process, None)) is not None:
             worker.end("it was the driver")
 
-    def start_process(self, label: str, owner: RayWorker, main: Any, retries: Retries, give_up: Any) -> SimulatedTask:
+    def start_process(
+        self, label: str, owner: RayWorker, main: Any, retries: Retries, give_up: Any, is_detached: bool = False
+    ) -> SimulatedTask:
         """`main` gets the worker of each new process. `retries` and `give_up` are those of `SimulatedTask`."""
 
         def run() -> None:
@@ -141,6 +143,7 @@ class VirtualRay:
             process.pid = FIRST_PID + len(self.pids)
             self.pids[process.pid] = process
             worker = self.worker_of(process, owner)
+            worker.is_detached |= is_detached  # before the first wait, during which the job may end
             if worker.job.process.label in self.drivers:
                 worker.job.owned[worker.end_with_job] = None
             process.wait_until(None, self.hop_us() / SECOND_US)

@@ -334,13 +334,21 @@ class TestJobs:
 
     def test_rays_error_is_the_finding_if_no_run_succeeds(self) -> None:
         def main() -> None:
-            if kv.connect(timeout_s=None).counter("runs").add() == 1:
-                Teller.options(name="teller", lifetime="detached").remote()
+            if not kv.connect(timeout_s=None).get("a"):
+                Teller.options(name="teller", lifetime="detached", get_if_exists=True).remote()
             ray.get(ray.get_actor("teller").add.remote("a"))
 
         failure = failure_of(lambda sim: sim.gather(sim.task(main)), runs=12)
         assert "an injected kill has used up the retries" in str(failure)
         assert str(failure).count("so the job is submitted again") == 2
+
+    def test_a_detached_actor_outlives_a_driver_that_is_killed_while_the_actor_starts(self) -> None:
+        def main() -> None:
+            options = {"name": "teller", "lifetime": "detached", "get_if_exists": True, "max_restarts": -1}
+            ray.get(Teller.options(**options, max_task_retries=-1).remote().add.remote("a"))
+
+        tried = explore(lambda sim: sim.gather(sim.task(main)), members=1, runs=10)
+        assert tried["crash_points_tried"] == tried["crash_points"] > 0
 
     def test_each_run_has_all_retries(self, sim: Sim) -> None:
         starts = []

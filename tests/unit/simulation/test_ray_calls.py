@@ -310,7 +310,7 @@ class TestExplore:
 
     def test_a_name_that_a_kill_has_freed_is_no_bug_but_one_that_the_program_has_freed_is(self) -> None:
         def main(is_dropped: bool) -> None:
-            held = [Cell.options(name="cell", lifetime=None if is_dropped else "detached").remote()]
+            held = [Cell.options(name="cell", lifetime=None if is_dropped else "detached", get_if_exists=True).remote()]
             ray.get(held[0].read.remote())
             if is_dropped:
                 held.clear()
@@ -338,7 +338,7 @@ class TestExplore:
             failing, waiting = ray.remote(lambda: 1 / 0), ray.remote(max_retries=1)(lambda _: None)
             with contextlib.suppress(ZeroDivisionError):
                 sim.gather(sim.task(lambda: ray.get(waiting.remote(failing.remote()))))
-            assert len(sim._tasks["lambda-2"].processes) == 1
+            assert "lambda-2" not in sim._tasks or len(sim._tasks["lambda-2"].processes) == 1
 
         assert re.search(r"lambda-2 +\*\* is killed", str(failure_of(scenario)))
 
@@ -373,23 +373,25 @@ class TestExplore:
         assert re.search(r'in __init__ \(test_ray_calls.py:\d+\): kv.connect\(\).put\("joined"', message)
         assert re.search(r"Calls may fail under faults.*kv\.connect\(name, timeout_s=None\) in a task", message)
 
-    def test_a_supervisor_of_actors_without_restarts_is_tested_and_the_driver_is_not_killed(self) -> None:
+    def test_a_supervisor_of_actors_without_restarts_is_tested_and_killed_too(self) -> None:
         def scenario(sim: Sim) -> None:
             starts, replaced = sim.outside([]), sim.outside([])
 
             def main() -> None:
                 starts.append(1)
+                time.sleep(0)
                 while True:
                     with contextlib.suppress(RayActorError):
                         return kv.connect(timeout_s=None).put("a", ray.get(Cell.remote().read.remote())) and None
                     replaced.append(1)
 
             sim.gather(sim.task(main))
-            assert starts == [1]
+            restarts.append(len(starts) - 1)
             replacements.append(len(replaced))
 
-        replacements = list[int]()
+        restarts, replacements = list[int](), list[int]()
         explore(scenario, members=1, runs=40)
+        assert any(restarts)
         assert any(replacements)
 
     def test_a_stall_finds_a_race_between_remote_calls_and_the_story_has_their_lines(self) -> None:

@@ -126,12 +126,11 @@ def test_members_that_replay_or_restore_change_their_limits_at_the_same_entry(sn
 
     with raft_actors.simulate(config=RaftConfig(snapshot_log_bytes=snapshot_log_bytes)) as sim:
         store = sim.connect(timeout_s=None)
-        sim.faults.kill("follower", stay_down=True)
+        sim.faults.kill(absent := sim.faults.pick("follower"), stay_down=True)
         store.put("old", bytes(1000))
         sim.gather(sim.task(code))
-        sim.faults.heal()
-        for member in range(3):
-            sim.faults.kill(member)
+        sim.faults.kill(*{0, 1, 2} - {absent})
+        sim.faults.restart(absent)
         store.put("new", 1)
         sim.sleep(10)
         appliers: list[Any] = [member.applier for member in sim._world.members.values()]
