@@ -116,7 +116,7 @@ DOCTOR_COLUMNS: Final[Mapping[str, Sequence[str]]] = {
     "--restore-from",
     metavar="URI",
     help="Create the store from another store's archive at this URI, for example to test a restore. That archive is "
-    "only read. Never replaces the data of a store that exists.",
+    "only read. Fails if the store exists, unless it was created from the same archive and point.",
 )
 def start(common: Common, **options: Any) -> None:
     """Start a store, or connect to it if it is running.

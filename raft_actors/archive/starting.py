@@ -12,8 +12,11 @@ A *survey* is an analysed listing of the bucket; __init__.py has the other terms
 The result is a `StartPlan`, which raft_actors/cluster/restore carries out. Both decisions are made by `decide`, for
 which docs/internals/design/archive.md has a table. Its main question is whether the local data is outdated.
 
+Unless the user has chosen a state, a restore continues from the source that holds most: the archive's newest restore
+point, or a *survivor*, a single directory that has all of the archive's writes and more (`_best_survivor`).
+
 A store must upload a snapshot before it serves, if it is new to its path, or begins from a chosen restore point, a
-backup or a recovery (`needs_flush`). Other clients' calls wait for that upload, and may raise `NoQuorum`.
+backup or one member's data (`needs_flush`). Other clients' calls wait for that upload, and may raise `NoQuorum`.
 
 Two subclasses take the same steps in other situations: `RecoveryStarter` after a running group has lost its majority,
 and `LeaderStarter` in a leader whose group runs without ownership. `read_other_archive` only reads, for a new store
@@ -31,7 +34,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.formats import BadObject, Owner, Record, decode_record
@@ -52,6 +55,7 @@ from raft_actors.archive.reading import OnProgress, in_batches, require_intact
 from raft_actors.archive.survey import Survey, survey
 from raft_actors.archive.uploading.inputs import Context
 from raft_actors.config import UNNAMED_STARTS, ArchiveOptions, ArchiveSettings
+from raft_actors.core.entries import Configuration
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import (
     ArchiveDamaged,
@@ -91,14 +95,16 @@ class LocalData:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Survivor:
-    """One intact data directory, from which a recovery could continue."""
+    """One intact data directory, from which a restore could continue."""
 
     member_id: MemberId
     position: int
     """Identifies the directory among those that the start has found."""
-    members: int
-    """The number of slots in the directory's configuration."""
     cluster_id: bytes
+    settings: bytes
+    configuration: Configuration
+    has_joined: bool
+    """Whether `configuration` names this directory. Its log then holds the whole state that its cluster began from."""
     last: EntryId
     starts: Mapping[str, EntryId]
     """For the id of each start that ran on this directory: the last log entry when that start was over."""
@@ -138,7 +144,7 @@ class StartPlan:
     point: Point | None = None
     """The restore point to restore, if any."""
     survivor: Survivor | None = None
-    """The directory that a recovery restores instead of a restore point, if any."""
+    """The directory that is restored instead of the newest restore point, if any."""
     continues: bool = False
     """Whether the new generation's log continues the newest restore point, and so needs no snapshot of its own.
 
@@ -180,6 +186,7 @@ class StartPlan:
 def decide(
     found: Survey,
     local: Sequence[LocalData] = (),
+    survivors: Sequence[Survivor] = (),
     *,
     take_over: bool = False,
     point: str | None = None,
@@ -191,12 +198,14 @@ def decide(
 
         a backup or a member's data is given (`replaces`)   ADOPT it, unless that loses data by accident
         the user has chosen a restore point                 RESTORE that point
-        there is no local data                              RESTORE the newest point, or CREATE if nothing is archived
+        there is no local data                              RESTORE the newest state, or CREATE if nothing is archived
         the archive is another store's                      reject, unless `take_over`
-        the archive is a better source than the local data  RESTORE the newest point (`_outdated` has the reasons)
+        the local data cannot resume                        RESTORE the newest state (`_outdated` has the reasons)
         a clone of the disks may have uploaded last         reject
         the best source is the local data of a minority     RESUME, without ownership for now
         otherwise                                           RESUME, or ADOPT if the archive does not know the cluster
+
+    The newest state is the best survivor's, or else the archive's newest point.
 
     Raises `ArchiveRejected`, and `RecoveryRejected` for a member that lacks flushed writes.
     """
@@ -208,9 +217,9 @@ def decide(
     if point is not None:
         return _restore(found, point, "a restore point was chosen" if local else None)
     if not local:
-        return (
-            StartPlan(action=Action.CREATE, survey=found) if found.generation is None else _restore(found, None, None)
-        )
+        if found.generation is None:
+            return StartPlan(action=Action.CREATE, survey=found)
+        return _restore_newest(found, survivors, None)
 
     # The disks may hold several clusters' data. Prefer a cluster with a majority, and then the latest owner.
     data = max(local, key=lambda data: (data.has_majority, _number_of(found, data.cluster_id)))
@@ -226,7 +235,7 @@ def decide(
             name=None,
         )
     if found.generation is not None and number > 0 and (why := _outdated(found, found.generation, data, number)):
-        return _restore(found, None, why)
+        return _restore_newest(found, survivors, why)
     if _is_last_upload_unrecorded(found, data):
         # Resuming could replace flushed writes, and restoring could quarantine the store's own newer data.
         raise ArchiveRejected(
@@ -289,7 +298,7 @@ def _reject_a_loss(found: Survey, origin: Origin) -> None:
 
 
 def _outdated(found: Survey, generation: Generation, data: LocalData, number: int) -> str | None:
-    """Returns why the archive must be restored instead of the local data of owner `number`, or None."""
+    """Returns why the local data of owner `number` cannot resume, or None."""
     if number < generation.number:
         return f"the local data is from owner {number}, and owner {generation.number} has continued the store since"
     if not data.has_majority:
@@ -326,6 +335,40 @@ def _is_last_upload_unrecorded(found: Survey, data: LocalData) -> bool:
     if start_id is None or clusters.get(writer) != data.cluster_id:
         return False
     return data.starts.get(start_id, GENESIS_ID) < uploaded
+
+
+def _is_behind(found: Survey, data: LocalData) -> bool:
+    """Whether the archive does not know this data's cluster, or may hold writes that the data lacks."""
+    number = _number_of(found, data.cluster_id)
+    if number == 0 or _is_last_upload_unrecorded(found, data):
+        return True
+    return found.generation is not None and _outdated(found, found.generation, data, number) is not None
+
+
+def _holds_more(found: Survey, survivor: Survivor) -> bool:
+    """Whether the survivor is a better source than the archive's newest point.
+
+    A survivor of the archive's own cluster must hold all that the archive has ever held. One of a later generation,
+    which never became restorable, has another log. It must hold all that its generation began from: a new member that
+    was still receiving that state may lack flushed writes.
+    """
+    if survivor.cluster_id != found.cluster_id and not survivor.has_joined:
+        return False
+    data = LocalData(cluster_id=survivor.cluster_id, has_majority=True, last=survivor.last, starts=survivor.starts)
+    return not _is_behind(found, data) and (found.newest is None or survivor.last != found.newest.last)
+
+
+def _best_survivor(found: Survey, survivors: Sequence[Survivor]) -> Survivor | None:
+    """Returns the survivor that holds most, or None if none holds more than the archive."""
+    ahead = (each for each in survivors if _holds_more(found, each))
+    return max(ahead, key=lambda each: (_number_of(found, each.cluster_id), each.last), default=None)
+
+
+def _restore_newest(found: Survey, survivors: Sequence[Survivor], why_not_local: str | None) -> StartPlan:
+    """Returns the plan to restore the source that holds most."""
+    if (survivor := _best_survivor(found, survivors)) is not None:
+        return StartPlan(action=Action.RESTORE, survey=found, survivor=survivor)
+    return _restore(found, None, why_not_local)
 
 
 def _restore(found: Survey, name: str | None, why_not_local: str | None) -> StartPlan:
@@ -382,6 +425,7 @@ class Starter:
         wall_clock_us: Callable[[], int],
         rng: Random,
         local: Sequence[LocalData] = (),
+        survivors: Sequence[Survivor] = (),
         take_over: bool = False,
         point: str | None = None,
         again: bool = False,
@@ -391,6 +435,7 @@ class Starter:
     ) -> None:
         """`clock` is monotonic, in seconds. `wall_clock_us` returns the microseconds since 1970.
 
+        `survivors`: the intact directories among the `local` data.
         `take_over`: do not wait for a running owner, and allow local data to replace another store's archive.
         `point`: the name or time of a restore point to restore, regardless of the local data.
         `again`: restore `point` even if an earlier start has gone back to it.
@@ -399,7 +444,7 @@ class Starter:
         """
         self._bucket, self._options, self._clock, self._rng, self._limits = bucket, options, clock, rng, limits
         self._local, self._take_over, self._point, self._replaces = local, take_over, point, replaces
-        self._again = again
+        self._survivors, self._again = survivors, again
         # This start's ownership marker, still without its number and its floor. `poll` fills them in.
         self._owner = Owner(generation=Generation(0, random_id(rng)), start_id=options.start_id, about=options.about)
         self._watch = OwnerWatch(bucket, clock, limits)
@@ -555,26 +600,22 @@ class Starter:
         return found.settings if any(each.given_by == started.given_by for each in earlier) else started
 
     def _decide(self, found: Survey) -> StartPlan:
+        local, survivors = self._local, self._survivors
         if self._point is not None and found.generation is not None and found.own.start_id == self._owner.start_id:
-            return decide(found)  # this start has gone back already, and to do so again would undo flushed writes
+            return decide(found, (), survivors)  # this start has gone back, and a second time would undo flushed writes
         if self._point in found.own.rollbacks and not self._again:
-            return replace(decide(found, self._local, take_over=self._take_over), is_repetition=True)
+            return replace(decide(found, local, survivors, take_over=self._take_over), is_repetition=True)
         if self._point is not None:
             found.reject_future(self._point, self._wall_clock_us())
-        return decide(found, self._local, take_over=self._take_over, point=self._point, replaces=self._replaces)
+        return decide(found, local, survivors, take_over=self._take_over, point=self._point, replaces=self._replaces)
 
 
 class RecoveryStarter(Starter):
     """Acquires ownership for a group that has lost its majority while it was running.
 
-    The decision is that of any start, except that a surviving member's log is restored instead of the archive if it
-    holds more of the same history.
+    The decision is that of any start, with two exceptions. A lost majority that returns in time resumes. And the best
+    survivor is restored even where a start would wait for a majority, or would reject another store's directories.
     """
-
-    def __init__(self, *arguments: Any, survivors: Sequence[Survivor], **options: Any) -> None:
-        """The other arguments are those of `Starter`."""
-        super().__init__(*arguments, **options)
-        self._survivors = survivors
 
     async def poll(self) -> StartPlan | Waiting:
         """Checks the restore point for damage, and then continues as `Starter.poll`.
@@ -593,16 +634,13 @@ class RecoveryStarter(Starter):
 
     def _decide(self, found: Survey) -> StartPlan:
         _reject_a_deletion(found)
-        # `ahead`: single directories that are a better source than the archive.
         # `current`: clusters that have a majority on the disks, and lack nothing that the archive has.
-        ahead = [each for each in self._survivors if _holds_more(found, each)]
         current = [data for data in self._local if data.has_majority and not _is_behind(found, data)]
         # If the lost majority has come back and is still current, resume it. Its replacement has served no caller: the
         # replacement serves only once it is restorable, and from then on the old cluster is no longer current.
         if returned := [data for data in current if data.is_being_replaced]:
             return decide(found, returned)
-        if ahead and not current:
-            survivor = max(ahead, key=lambda each: (_number_of(found, each.cluster_id), each.last))
+        if not current and (survivor := _best_survivor(found, self._survivors)) is not None:
             return StartPlan(action=Action.RESTORE, survey=found, survivor=survivor)
         plan = super()._decide(found)
         # A path with owners but no restorable generation belongs to a new group that has never served a caller.
@@ -613,20 +651,6 @@ class RecoveryStarter(Starter):
                 f"{shell_command(found.uri.rpartition('/')[2], 'recover --from ID --force-new-cluster')}"
             )
         return plan
-
-
-def _is_behind(found: Survey, data: LocalData) -> bool:
-    """Whether the archive does not know this data's cluster, or may hold writes that the data lacks."""
-    number = _number_of(found, data.cluster_id)
-    if number == 0 or _is_last_upload_unrecorded(found, data):
-        return True
-    return found.generation is not None and _outdated(found, found.generation, data, number) is not None
-
-
-def _holds_more(found: Survey, survivor: Survivor) -> bool:
-    """Whether the survivor holds all that the archive has ever held, and is a better source than its newest point."""
-    data = LocalData(cluster_id=survivor.cluster_id, has_majority=True, last=survivor.last, starts=survivor.starts)
-    return not _is_behind(found, data) and (found.newest is None or survivor.last != found.newest.last)
 
 
 class LeaderStarter(Starter):

@@ -52,7 +52,8 @@ class RunningOptions(TypedDict, total=False):
     storage: str
     """`state_machine` and `storage` are the names of the class or function."""
     origin: str | None
-    """The source and point of the `restore_from` that created the group. Only the keeper sets this key."""
+    """The source and point of the `restore_from` that created the group, or None. Only a keeper that knows the
+    group's configuration sets this key."""
     version: str
     recorded: bool
     """Whether the group's recorder has appeared or is no longer expected. Only the keeper sets this key."""

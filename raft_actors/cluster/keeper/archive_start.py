@@ -85,7 +85,7 @@ class LocalState(NamedTuple):
     """Whether so many directories are unreadable that they could be a majority of the group, possibly one that is still
     in use. The members that open those directories will report the cause."""
     survivors: list[Survivor]
-    """The directories whose log a recovery may continue from."""
+    """The directories whose log a restore may continue from."""
 
 
 def local_state(
@@ -113,18 +113,22 @@ def local_state(
 
 
 def _survivors(held: Sequence[Held], contents: Sequence[DirectoryContent | str]) -> Iterator[Survivor]:
-    """Yields the directories that a recovery may continue from. Skips a member that was removed, or that has stopped
+    """Yields the directories that a restore may continue from. Skips a member that was removed, or that has stopped
     after a failure, because its state may have diverged."""
     for position, ((_, found), content) in enumerate(zip(held, contents, strict=True)):
-        if isinstance(content, str) or content.cluster is None or content.configuration is None:
+        if isinstance(content, str) or content.cluster is None:
+            continue
+        if content.configuration is None or content.settings is None:
             continue
         is_sound = content.stopped is None or OTHER_VERSION in content.stopped  # a refusal has changed nothing
-        if is_sound and content.configuration.find(found.member_id) is not None:
+        if is_sound and (slot := content.configuration.find(found.member_id)) is not None:
             yield Survivor(
                 member_id=found.member_id,
                 position=position,
-                members=len(content.configuration.slots()),
                 cluster_id=bytes.fromhex(content.cluster),
+                settings=content.settings,
+                configuration=content.configuration,
+                has_joined=slot.directory_id == found.directory_id,
                 last=content.last,
                 starts=content.starts,
             )
@@ -306,7 +310,8 @@ class ArchiveStart:
         local = local_state(held, contents, options.members, replaced_cluster)
         # `is_opaque`: too much of the data is unreadable. `own_point`: a restore point in the group's own archive.
         if held and (self._archive is None or (local.is_opaque and options.own_point is None)):
-            self._require_same_origin(contents, [data.cluster_id for data in local.clusters if data.has_majority])
+            candidates = [data for data in local.clusters if data.has_majority] or local.clusters
+            self._require_same_origin(_origins(contents, [data.cluster_id for data in candidates]))
             return self._open_unchecked(reports, local)
         resumable = [
             each for data in local.clusters if data.has_majority for each in local.directories[data.cluster_id]
@@ -316,7 +321,10 @@ class ArchiveStart:
         preview = self._preview(nodes, local, may_resume=bool(resumable))
         # A retried job passes the same restore point again. Such a *repetition* is an ordinary start.
         goes_back = options.own_point is not None and not preview.is_repetition
-        self._require_same_origin(contents, [preview.cluster_id])
+        if not preview.is_new:
+            self._require_same_origin(
+                [preview.origin] if preview.restores else _origins(contents, [preview.cluster_id])
+            )
         if preview.is_repetition:
             self._warn(repetition.repeated_point(options))
         if held and not goes_back and (preview.is_new or local.is_opaque):  # no archive may replace unreadable data
@@ -329,25 +337,33 @@ class ArchiveStart:
                 if None in local.directories or not all(report.answered for report in reports):
                     self._wait_for_a_majority(reports)
             # A minority of the data was found. The rest may still come, and may be newer than the archive.
-            elif held and not resumable and not goes_back:
+            elif held and (not resumable or preview.survivor is not None) and not goes_back:
                 self._wait_for_a_majority(reports)
             restored = replace(options, members=preview.members)
             # The restorer must run on the restored member's node, which is the survivor's node if there is one.
             source = [] if preview.survivor is None else [held[preview.survivor.position][0]]
             restored_nodes = _distinct([*source, *self._first_nodes(restored, reports)])
             if restored_nodes != nodes:
-                preview = self._preview(restored_nodes, local, may_resume=False)
+                first, preview = preview, self._preview(restored_nodes, local, may_resume=False)
+                self._require_same_decision(first, preview)
         elif preview.action is Action.CREATE and options.restore_point is not None:
             raise admission.nothing_to_resume(options, reports)
         outdated = outdated_directories(local, preview)
         self._findings = ReviewFindings(reports, held, local, outdated, preview)
         return Review(placement.without(reports, outdated), restored)
 
-    def _require_same_origin(self, contents: Sequence[DirectoryContent | str], resumed: Sequence[bytes | None]) -> None:
-        """Raises `ConfigError` if another `restore_from` has created one of the `resumed` clusters."""
-        for content in contents:
-            if isinstance(content, DirectoryContent) and bytes.fromhex(content.cluster or "") in resumed:
-                repetition.require_same_origin(self._options, repetition.origin_in(content.configuration))
+    def _require_same_origin(self, origins: Iterable[str | None]) -> None:
+        """Raises `ConfigError` if the start names a source that has not created the data with these origins.
+
+        A recovery serves all users of the store, so it is left to each caller of `start` to compare its own source.
+        """
+        if not self._is_recovery:
+            for origin in origins:
+                repetition.require_same_origin(self._options, origin)
+
+    def _require_same_decision(self, earlier: Decision, later: Decision) -> None:
+        if _outline(later) != _outline(earlier):
+            raise Undecided(f"the archive at {self._uri} has changed meanwhile; checking it again")
 
     def _open_unchecked(self, reports: Sequence[NodeReport], local: LocalState) -> Review:
         """Lets the members open the local data without a decision about an archive."""
@@ -367,8 +383,7 @@ class ArchiveStart:
         reports, _, local, _, preview = self._findings
         with self._released_on_failure():
             decision: Decision = self._call("acquire_ownership")
-            if _outline(decision) != _outline(preview):
-                raise Undecided(f"the archive at {self._uri} has changed meanwhile; checking it again")
+            self._require_same_decision(preview, decision)
             if decision.action is not Action.RESUME and _node_ids(reports) != {
                 node.node_id for node in self._nodes.live()
             }:
@@ -486,8 +501,9 @@ class ArchiveStart:
         """
         self.abandon()
         self._restorer = self._restorers.create(nodes[0], self._options)
-        survivors = local.survivors if self._is_recovery else None
-        preview: Callable[[], Decision] = partial(self._call, "preview", local.clusters, survivors)
+        preview: Callable[[], Decision] = partial(
+            self._call, "preview", local.clusters, local.survivors, self._is_recovery
+        )
         try:
             self._call("probe", nodes)
         except BucketError as failure:
@@ -574,7 +590,7 @@ class ArchiveStart:
         self._restorer = None
 
     def _warn_of_an_unread_source(self) -> None:
-        if self._options.restore_from is not None:
+        if self._options.restore_from is not None and not self._is_recovery:
             self._warn(repetition.unread_source(self._options))
 
     def _warn_of_old_data(self, held: Held, quarantined: str | None) -> None:
@@ -689,9 +705,17 @@ def outdated_directories(local: LocalState, decision: Decision) -> list[Held]:
     return [each for cluster_id, held in local.directories.items() if cluster_id not in kept for each in held]
 
 
+def _origins(contents: Sequence[DirectoryContent | str], cluster_ids: Sequence[bytes | None]) -> Iterator[str | None]:
+    """Yields the origin in each readable directory of these clusters."""
+    for content in contents:
+        if isinstance(content, DirectoryContent) and bytes.fromhex(content.cluster or "") in cluster_ids:
+            yield repetition.origin_in(content.configuration)
+
+
 def _outline(decision: Decision) -> tuple[object, ...]:
     """Returns the parts of a decision that the keeper's review depends on."""
-    return decision.action, decision.cluster_id, decision.is_new, decision.is_repetition, decision.survivor
+    source = decision.cluster_id, decision.survivor, decision.origin
+    return decision.action, source, decision.is_new, decision.is_repetition
 
 
 def _node_ids(reports: Sequence[NodeReport]) -> set[str]:

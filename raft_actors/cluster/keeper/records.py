@@ -58,12 +58,14 @@ def options_after(record: RecoveryRecord, options: GroupOptions) -> GroupOptions
 
     A recovery is a start of its own, so that lost members which are still running are superseded. The requests of the
     original start are not repeated: its `restore_point` would undo flushed writes, and its `take_over` would stop a
-    cluster that has acquired the archive since.
+    cluster that has acquired the archive since. Only `restore_from` and its point stay, because a group that is lost
+    before its first upload has to be created again.
     """
     assert options.archive is not None, "a store without an archive is never recovered by its keeper"
     start_id = blake2b(f"{options.archive.start_id} {record.number}".encode(), digest_size=8).hexdigest()
     archive = replace(options.archive, start_id=start_id, recovers=options.archive.recovers or options.archive.start_id)
-    return replace(options.without_requests(), archive=archive)
+    point = None if options.restore_from is None else options.restore_point
+    return replace(options.without_requests(), archive=archive, restore_from=options.restore_from, restore_point=point)
 
 
 class RecordStore:

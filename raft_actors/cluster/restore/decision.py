@@ -13,9 +13,9 @@ from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.reading import PointReader
 from raft_actors.archive.starting import Action, StartPlan, Survivor
 from raft_actors.archive.times import format_time
-from raft_actors.cluster.restore.sources import archive_source
+from raft_actors.cluster.restore.sources import archive_source, survivor_slots
 from raft_actors.cluster.settings.options import GroupOptions
-from raft_actors.cluster.settings.repetition import origin_in, require_same_origin
+from raft_actors.cluster.settings.repetition import origin_in
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,7 +41,9 @@ class Decision:
     rollbacks: tuple[str, ...] = ()
     """The restore points to which the group has gone back. Empty until the start owns the archive."""
     survivor: Survivor | None = None
-    """The directory that a recovery restores instead of the archive, if any."""
+    """The directory that is restored instead of the archive, if any."""
+    origin: str | None = None
+    """The origin (repetition.py) that is stored with the survivor or restore point to restore."""
     source_cluster_id: bytes | None = None
     loss: str | None = None
     """`source_cluster_id` and `loss` are set if a recovery restores the group: the cluster whose state it continues,
@@ -53,26 +55,32 @@ class Decision:
 
 
 def summarize(plan: StartPlan, options: GroupOptions, *, is_recovery: bool) -> Decision:
-    """Summarizes the plan for the group's own archive. If a restore point is restored, apply `with_point` too."""
-    members = options.members
-    if plan.survivor is not None and options.placement is None:
-        members = plan.survivor.members
+    """Summarizes the plan for the group's own archive. If a restore point is restored, apply `with_point` too.
+
+    Raises the errors of `survivor_slots`.
+    """
+    members = options.members if plan.survivor is None else len(survivor_slots(options, plan.survivor))
+    warnings = plan.warnings
     source_cluster_id = loss = None
     if is_recovery and plan.action is Action.RESTORE and plan.survey is not None:
         restored_from = plan.survivor or plan.survey  # a member's directory, or else the archive
-        source_cluster_id, loss = restored_from.cluster_id, _loss(plan)
+        source_cluster_id, loss = restored_from.cluster_id, f"the store is recovered from {_source_and_loss(plan)}"
+    elif plan.survivor is not None:
+        why = "no majority of the members has current data"
+        warnings += (f"{why}, so the store is restored from {_source_and_loss(plan)}",)
     return Decision(
         action=plan.action,
         cluster_id=plan.cluster_id,
         is_checked=plan.survey is not None,
         generation=None if plan.ownership is None else str(plan.ownership.owner.generation),
         needs_flush=plan.needs_flush,
-        warnings=plan.warnings,
+        warnings=warnings,
         members=members,
         is_new=plan.action is Action.CREATE,
         is_repetition=plan.is_repetition,
         rollbacks=() if plan.record is None else plan.record.rollbacks,
         survivor=plan.survivor,
+        origin=None if plan.survivor is None else origin_in(plan.survivor.configuration),
         source_cluster_id=source_cluster_id,
         loss=loss,
     )
@@ -81,30 +89,29 @@ def summarize(plan: StartPlan, options: GroupOptions, *, is_recovery: bool) -> D
 def with_point(decision: Decision, options: GroupOptions, bucket: Bucket, plan: StartPlan) -> Decision:
     """Returns the decision to restore the plan's restore point, whose header gives the number of members.
 
-    Raises the errors of `archive_source` and `require_same_origin`.
+    Raises the errors of `archive_source`.
     """
     found, point = plan.restored()
     source = archive_source(options, PointReader(bucket, found, point))
-    if not decision.is_new:
-        require_same_origin(options, origin_in(source.genesis.configuration))
+    origin = origin_in(source.genesis.configuration)
     written = format_time(found.written_us(point))
     warnings = (*plan.warnings, f"restoring from {found.uri}: the point {point.name}, written at {written}")
-    return replace(decision, action=Action.RESTORE, members=len(source.slots), warnings=warnings)
+    return replace(decision, action=Action.RESTORE, members=len(source.slots), origin=origin, warnings=warnings)
 
 
-def _loss(plan: StartPlan) -> str:
-    """Says what a recovery by this plan continues from, and what it may lose."""
+def _source_and_loss(plan: StartPlan) -> str:
+    """Says what a restore of the newest state continues from, and what it may lose."""
     found, survivor = plan.survey, plan.survivor
-    assert found is not None, "a recovery restores only after it has read the archive"
+    assert found is not None, "a restore is planned only after the archive was read"
     newest = found.newest
     archived = newest and f"log entry {newest.last.index}, uploaded at {format_time(found.written_us(newest))}"
     if survivor is None:
         return (
-            f"the store is recovered from its archive at {found.uri}, which ends at {archived}: all flushed writes are "
+            f"its archive at {found.uri}, which ends at {archived}: all flushed writes are "
             "kept, and any write that was acknowledged after that entry is lost"
         )
     return (
-        f"the store is recovered from the data of member {survivor.member_id}, which ends at log entry "
+        f"the data of member {survivor.member_id}, which ends at log entry "
         f"{survivor.last.index}{f' (the archive ends at {archived})' if archived else ''}: all flushed writes are "
         "kept, any write that only the lost members held is lost, and writes with an unknown outcome may take effect"
     )

@@ -40,14 +40,14 @@ from raft_actors.cluster.restore.inheritance import with_inheritance
 from raft_actors.cluster.restore.other_archive import OtherArchive
 from raft_actors.cluster.restore.own_archive import OwnArchive
 from raft_actors.cluster.restore.ports import RestorerPorts
-from raft_actors.cluster.restore.sources import BackupChunks, archive_source, backup_source
+from raft_actors.cluster.restore.sources import BackupChunks, archive_source, backup_source, survivor_slots
 from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.cluster.settings.options import GroupOptions, StartProgress
 from raft_actors.cluster.settings.repetition import requested_origin
 from raft_actors.common.clock import ACTOR_LEASE_WAIT_S
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import MemberId
-from raft_actors.errors import RecoveryRejected
+from raft_actors.errors import RecoveryRejected, StorageError, StorageFailed
 from raft_actors.server.machine import Succession
 from raft_actors.storage.inspection import RESTORING_SUFFIX, STAGING_SUFFIX
 from raft_actors.storage.restoring import RestoreSource
@@ -127,17 +127,22 @@ class Restorer:
         return archive is not None and self._ports.any_passes(nodes, archive, self._options.group)
 
     def preview(
-        self, local: Sequence[LocalData], survivors: Sequence[Survivor] | None = None, replaces: Origin | None = None
+        self,
+        local: Sequence[LocalData],
+        survivors: Sequence[Survivor] = (),
+        is_recovery: bool = False,
+        replaces: Origin | None = None,
     ) -> Decision:
         """Returns what the start would do, without changing anything. Raises `RequestRejected` or `BucketError`.
 
-        `local` is the data that the keeper has found on the nodes' disks. `survivors` are the intact directories of a
-        group that the keeper is recovering, and otherwise None. `replaces` is a source that a caller has chosen.
+        `local` is the data that the keeper has found on the nodes' disks, and `survivors` are its intact directories.
+        `is_recovery` says that the group has lost its majority while running. `replaces` is a source that a caller has
+        chosen.
         """
         if self._own is None:
             self._previewed = self._decision(StartPlan(action=Action.CREATE, survey=None))
         else:
-            self._previewed = self._decision(self._own.preview(local, survivors, replaces))
+            self._previewed = self._decision(self._own.preview(local, survivors, is_recovery, replaces))
         return self._previewed
 
     def _decision(self, plan: StartPlan) -> Decision:
@@ -162,15 +167,32 @@ class Restorer:
         """Writes the first member's directory under a temporary name. Returns the new cluster's id."""
         own = self._own
         if own is not None and own.plan.survivor is not None:
-            self._source = self._open_survivor(own.plan.survivor)
-        if (source := self._source) is not None:  # a backup, or a member's directory
-            succession = None if own is None else own.succession_of_cluster(source.genesis.cluster_id)
-            is_backup = source.last is None
-            later = own.later_configurations() if own is not None and is_backup else ()
-            return self._directory.stage(with_inheritance(source, self._options, later), succession)
+            return self._stage_survivor(own.plan.survivor)
+        if self._source is not None:
+            return self._stage_source(self._source)
         if own is None or own.plan.action is Action.CREATE:  # a new group that begins from `restore_from`
             return self._other.read(self._ports.this_node(), self._stage_other_archive)
         return self._attempt.with_retries(lambda: self._stage_own_archive(own))
+
+    def _stage_source(self, source: RestoreSource) -> bytes:
+        """Stages a backup, or a member's directory."""
+        own, is_backup = self._own, source.last is None
+        succession = None if own is None else own.succession_of_cluster(source.genesis.cluster_id)
+        later = own.later_configurations() if own is not None and is_backup else ()
+        return self._directory.stage(with_inheritance(source, self._options, later), succession)
+
+    def _stage_survivor(self, survivor: Survivor) -> bytes:
+        """Never falls back to the archive, which would drop writes without the user's consent."""
+        try:
+            self._source = self._open_survivor(survivor)
+            return self._stage_source(self._source)
+        except StorageError as failure:
+            raise StorageFailed(
+                f"member {survivor.member_id} has writes that the archive lacks, but its data could not be copied on "
+                f"node {self._ports.this_node().address}: {failure}. Fix that, or give those writes up: start once "
+                "with restore=kv.RestoreConfig(point='newest') (--restore-point newest)",
+                path=self._directory.target.path,
+            ) from failure
 
     def _open_survivor(self, survivor: Survivor) -> RestoreSource:
         self._directory = RestoredDirectory(self._options, survivor.member_id, RESTORING_SUFFIX)
@@ -178,7 +200,7 @@ class Restorer:
         self._attempt.activity = f"copying the data of member {survivor.member_id}"
         if (source.genesis.cluster_id, source.last) != (survivor.cluster_id, survivor.last):
             raise RecoveryRejected(f"{self._directory.target.path} has changed since it was compared with the archive")
-        return source
+        return source._replace(slots=survivor_slots(self._options, survivor))
 
     def _stage_other_archive(self, plan: StartPlan) -> bytes:
         found, point = plan.restored()

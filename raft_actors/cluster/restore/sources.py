@@ -14,6 +14,7 @@ from typing import Final
 
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.reading import PointReader
+from raft_actors.archive.starting import Survivor
 from raft_actors.cluster.clock import BlockingClock
 from raft_actors.cluster.restore.attempt import POLL_S, RestoreAttempt
 from raft_actors.cluster.settings.compatibility import RECOVER_CALL, judge_archive, other_machine
@@ -69,6 +70,20 @@ class BackupChunks:
 def backup_source(options: GroupOptions, header: bytes, chunks: Iterable[bytes]) -> RestoreSource:
     decoded = header_of(header)
     return RestoreSource(decoded.genesis, _slots(options.members), decoded.meta, chunks)
+
+
+def survivor_slots(options: GroupOptions, survivor: Survivor) -> list[MemberId]:
+    """Returns the slots of a group that continues from this survivor. Raises the errors of `judge_archive`.
+
+    If the start asks for another number of members, the survivor still keeps its id. An id selects its `placement`
+    modulo that number, so the survivor takes the place of the slot with the same remainder.
+    """
+    count = judge_archive(options, survivor.settings, survivor.configuration)
+    slots = survivor.configuration.slots(preferred=survivor.member_id)
+    if count != len(slots):
+        slots = _slots(count)
+        slots[survivor.member_id % count] = survivor.member_id
+    return slots
 
 
 def open_old_directory(options: GroupOptions, target: RestoreTarget, clock: BlockingClock) -> FileStorage:

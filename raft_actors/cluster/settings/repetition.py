@@ -1,7 +1,8 @@
 """The warnings and errors for a start that asks for a restore, although the group already exists. No I/O.
 
 For example, a job creates a store from Tuesday's state of another store. A retry of that job keeps the store's data,
-and gets a warning. A start that asks for Monday gets an error, because the store's *origin* is Tuesday.
+and gets a warning. A start that asks for Monday gets an error, because the store's *origin* is Tuesday. So does a start
+that names any source for a store that was created empty, which has no origin.
 
 The origin is a text such as "s3://bucket/stores at newest": the `restore_from` and the `restore_point` that created the
 group. The group keeps the text in its log (annotations.py).
@@ -40,18 +41,20 @@ def origin_in(configuration: Configuration | None) -> str | None:
 
 
 def require_same_origin(options: GroupOptions, origin: str | None) -> None:
-    """Raises `ConfigError` if the start names a source, and the group remembers another source or point."""
+    """Raises `ConfigError` if the start names a source, unless the group was created from that source and point."""
     wanted = requested_origin(options)
-    if origin is not None and wanted not in (None, origin):
+    if wanted not in (None, origin):
+        created = "exists already with other data" if origin is None else f"was created from {origin}"
         raise ConfigError(
-            f"store {options.group!r} was created from {origin}, and RestoreConfig.source never replaces data, so "
-            f"{wanted} was not restored: {_how_to_restore(options)}",
+            f"store {options.group!r} {created}, and RestoreConfig.source never replaces data, so {wanted} was not "
+            f"restored: to use the store as it is, leave the RestoreConfig (--restore-from) out; otherwise "
+            f"{_how_to_restore(options)}",
             differences=[f"RestoreConfig.source: given {wanted}, stored {origin}"],
         )
 
 
 def unread_source(options: GroupOptions) -> str:
-    """Returns the warning that `restore_from` had no effect. A restore test that reused old data proves nothing."""
+    """Returns the warning that an earlier start has applied `restore_from`. A drill on old data proves nothing."""
     return (
         f"the store exists already and keeps its data, so RestoreConfig.source ({requested_origin(options)}) was not "
         f"read: {_how_to_restore(options)}"

@@ -201,6 +201,69 @@ def test_a_repeated_point_keeps_the_writes_and_a_restore_keeps_the_settings(
 
 
 @pytest.mark.slow_cluster
+def test_a_lone_disk_that_is_newer_than_the_archive_is_restored(
+    group_name: str, data_dir: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The second start also asks for fewer members, among which the lone member's id would not be."""
+    path, hourly = tmp_path / "archive", kv.ArchiveConfig(upload_every_s=3600)
+    start = partial(kv.start, group_name, data_dir=data_dir, storage_path=path, start_timeout_s=PATIENCE_S)
+    with start(members=3, config=CONFIG, archive=hourly) as store:
+        version = store.put("k", "not uploaded", timeout_s=PATIENCE_S)
+    written = max(member.commit_index or 0 for member in kv.status(group_name).members)
+    eventually(lambda: all((member.commit_index or 0) >= written for member in kv.status(group_name).members))
+    kv.shutdown(group_name, flush=False)
+    for lost in "01":
+        shutil.rmtree(Path(data_dir, group_name, lost))
+
+    with start(members=2, config=CONFIG) as store:
+        assert (store.began, store.get("k", timeout_s=PATIENCE_S)) == ("restored", "not uploaded")
+        assert store.put("later", 1, timeout_s=PATIENCE_S) > version + 2**32
+    assert "restored from the data of member 2" in caplog.text
+    assert [member.row()["is"] for member in kv.membership(group_name).list()] == ["voter", "voter"]
+    assert [member.id for member in kv.status(group_name).members] == [1, 2]
+    kv.shutdown(group_name, delete_data=True)
+    with start(members=1, config=CONFIG) as store:
+        assert store.get("k", timeout_s=PATIENCE_S) == "not uploaded"
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize("has_archive", [False, True])
+def test_a_source_is_rejected_for_other_data_and_reached_by_following_the_error(
+    group_name: str, data_dir: str, tmp_path: Path, has_archive: bool
+) -> None:
+    start = partial(kv.start, group_name, members=1, data_dir=data_dir, config=CONFIG, start_timeout_s=PATIENCE_S)
+    with start(storage_path=tmp_path / "source") as store:
+        store.put("k", "the source's", timeout_s=PATIENCE_S)
+    kv.shutdown(group_name, delete_data=True)
+    own, restore = str(tmp_path / "own"), kv.RestoreConfig(source=tmp_path / "source")
+    start = partial(start, storage_path=own if has_archive else None)
+    with start() as store:
+        store.put("k", "other data", timeout_s=PATIENCE_S)
+
+    advice = r"exists already with other data.*leave the RestoreConfig.*delete_data=True"
+    with pytest.raises(ConfigError, match=advice):  # while the store runs
+        start(restore=restore)
+    kv.shutdown(group_name, delete_data=has_archive)
+    with pytest.raises(ConfigError, match=advice):
+        start(restore=restore)
+    assert not actors_of(group_name)
+    with start() as store:
+        assert store.get("k", timeout_s=PATIENCE_S) == "other data"
+    kv.shutdown(group_name, delete_data=True)
+    if has_archive:
+        kv.admin.delete_archive(group_name, own)
+    with start(restore=restore) as store:
+        assert (store.began, store.get("k", timeout_s=PATIENCE_S)) == ("restored", "the source's")
+        store.put("k", "first attempt", timeout_s=PATIENCE_S)
+
+    for delete_data in (has_archive, False):  # the job is retried: from the store's own archive, and on its disks
+        kv.shutdown(group_name, delete_data=delete_data)
+        with start(restore=restore) as store:
+            assert store.began == ("restored" if delete_data else "resumed")
+            assert store.get("k", timeout_s=PATIENCE_S) == "first attempt"
+
+
+@pytest.mark.slow_cluster
 def test_monday_is_restored_after_tuesday_by_following_the_error(
     group_name: str, data_dir: str, tmp_path: Path
 ) -> None:

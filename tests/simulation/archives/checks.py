@@ -19,6 +19,7 @@ from raft_actors.archive.layout import GENERATIONS, OWNERS, Generation, Listing,
 from raft_actors.archive.points import Point
 from raft_actors.archive.starting import decide
 from raft_actors.archive.survey import Survey, survey
+from raft_actors.core.types import EntryId
 from raft_actors.errors import ArchiveDamaged
 from tests.simulation.archives.bucket import Inspection, Objects
 from tests.simulation.archives.history import History, history_at
@@ -174,8 +175,14 @@ class Checks:
         store.above = self.highest_flushed_version(store.origin)
         store.replaces_before = self._writers[found.generation].replaces_before
 
+    def passed_over(self, store: Store, last: EntryId, found: Survey, point: Point) -> None:
+        """A start has restored this point, unasked, beside a directory of `store` whose log ends at `last`."""
+        assert found.generation is not None
+        holds_more = self._writers[found.generation] is store and last > point.last
+        require(not holds_more, "a restore takes the source that holds most", f"{store.name} has {last}: {point.name}")
+
     def recovered(self, store: Store, source: Store, history: History) -> None:
-        """A recovery has read this from a member of `source`. It may end in writes that were never committed."""
+        """A restore has read this from a member of `source`. It may end in writes that were never committed."""
         store.origin = source.origin or source.cluster_id
         store.history = store.first_history = history
         store.above = self.highest_flushed_version(store.origin)

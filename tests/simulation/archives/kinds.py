@@ -64,6 +64,7 @@ SEEN_IN_A_CAMPAIGN: Final = (
     "cluster died in a start",
     "node lost in a start",
     "the lost majority resumes",
+    "a start continues from a survivor",
     "flush timed out",
     "process stalled before a call",
     "overlap restored",

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from raft_actors.archive.bucket import Bucket, complete
 from raft_actors.archive.probes import on_node
-from raft_actors.archive.starting import Action, LocalData, StartPlan
+from raft_actors.archive.starting import Action, LocalData, StartPlan, Survivor
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.restore.decision import Decision
 from raft_actors.cluster.restore.own_archive import OwnArchive
@@ -21,7 +21,7 @@ from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.entries import Configuration, Entry
 from raft_actors.errors import BucketError
 from raft_actors.storage.restoring import RestoreSource, member_source
-from tests.simulation.archives.bucket import URI
+from tests.simulation.archives.bucket import URI, Inspection
 from tests.simulation.archives.history import History, replay
 from tests.simulation.cluster.processes import VirtualClock, block_on
 from tests.simulation.cluster.ray import Machine
@@ -91,12 +91,16 @@ class ObservedRestorer(Restorer):
         assert options.archive is not None
         self._cluster, self._checks = cluster, cluster.world.checks
         self._local: Sequence[LocalData] = ()
+        self._survivors: Sequence[Survivor] = ()
+        self._other.bucket = Inspection(cluster.world.source)
         self._checks.starts[options.archive.start_id] = cluster.stores
         cluster.world.at_end.callback(lambda: self._directory._old and self._directory._old.close())
 
-    def preview(self, local: Sequence[LocalData], *others: Any, **keywords: Any) -> Decision:
-        self._local = local
-        return super().preview(local, *others, **keywords)
+    def preview(
+        self, local: Sequence[LocalData], survivors: Sequence[Survivor] = (), *others: Any, **keywords: Any
+    ) -> Decision:
+        self._local, self._survivors = local, survivors
+        return super().preview(local, survivors, *others, **keywords)
 
     def acquire_ownership(self) -> Decision:
         decision = super().acquire_ownership()
@@ -108,12 +112,18 @@ class ObservedRestorer(Restorer):
         cluster_id = super().stage()
         cluster, plan, store = self._cluster, self._own.plan, self._cluster.store_of(cluster_id)
         assert plan.survey is not None
-        if self._source is None:
+        if plan.action is Action.CREATE:  # from `World.source`
+            store.history = store.first_history = self._staged_history()
+        elif self._source is None:
             self._checks.restored(store, *plan.restored(), self._staged_history())
+            for each in () if cluster.request.point else self._survivors:
+                self._checks.passed_over(cluster.stores[each.cluster_id], each.last, *plan.restored())
         else:
             self._checks.recovered(store, cluster.stores[self._source.genesis.cluster_id], self._staged_history())
         if self._own.is_recovery:
             cluster.note(f"the keeper recovers from the {'survivor' if plan.survivor else 'archive'}")
+        elif plan.survivor is not None:
+            cluster.note("a start continues from a survivor")
         for data in () if cluster.request.point else self._local:
             cluster.note("local data quarantined" if data.has_majority else "minority quarantined")
             if data.has_majority:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from itertools import islice
 from unittest import mock
 
 import pytest
@@ -12,6 +11,7 @@ import pytest
 from raft_actors.cluster.keeper.recovery import HAS_RETURNED
 from raft_actors.core.types import MemberId
 from tests.simulation.archives.cluster import Cluster
+from tests.simulation.archives.conditions import has_traced, until, voter_count
 from tests.simulation.archives.stepwise import lose_the_last_write
 from tests.simulation.archives.world import Options, World
 from tests.simulation.cluster.ray import Machine
@@ -30,21 +30,6 @@ def lose_nodes_when(cluster: Cluster, is_due: Callable[[], object], *positions: 
                 cluster.world.loop.call_soon(cluster.add_machine)
 
     cluster.world.on_call = on_call
-
-
-def has_traced(world: World, text: str) -> Callable[[], bool]:
-    first = len(world.lines)
-    return lambda: text in "".join(islice(world.lines, first, None))
-
-
-async def until(is_due: Callable[[], object]) -> None:
-    while not is_due():
-        await asyncio.sleep(0.005)
-
-
-def voter_count(cluster: Cluster) -> int:
-    leader = cluster.members and cluster.members.leading()
-    return len(leader.running().state.configurations.in_force.voters()) if leader else 0
 
 
 async def stopped_store(world: World, *, keeps_disks: bool) -> Cluster:

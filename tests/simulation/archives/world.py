@@ -16,7 +16,7 @@ from raft_actors.archive.layout import ManifestName, PartName, RecordName, Segme
 from raft_actors.archive.limits import ArchiveLimits
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ArchiveInUse
-from tests.simulation.archives.bucket import EPOCH_S, CallEffect, Server
+from tests.simulation.archives.bucket import EPOCH_S, CallEffect, Objects, Server
 from tests.simulation.archives.checks import Checks
 from tests.simulation.archives.cluster import Cluster
 from tests.simulation.archives.members import SIZE, Peer
@@ -73,6 +73,8 @@ class World(Simulation):
         self.last_fault_s = 0.0
         self.first_snapshot_s = 0.0
         """The time that a generation's first snapshot takes to upload. A large state takes long."""
+        self.source: Objects = {}
+        """Another archive, which a start can name as its source. It never changes or fails."""
         self.on_call: OnCall | None = None
         self.sequels: list[asyncio.Task[None]] = []
 

@@ -14,6 +14,7 @@ from raft_actors.archive.starting import Action, Origin
 from raft_actors.archive.times import format_time
 from raft_actors.cluster import nodes
 from raft_actors.cluster.caller import lifecycle, shutdown
+from raft_actors.cluster.caller.unused_arguments import unused_requests
 from raft_actors.cluster.keeper.archive_start import STALLED_S, DeadlineExtension, local_state, why_pending
 from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.nodes import FoundDirectory
@@ -274,10 +275,27 @@ class TestRestoreFrom:
         assert (retry.restored, site.content()) == (None, before)
         assert ["was not read" in str(each.warnings) for each in (start, retry)] == [False, True]
 
-    def test_gives_way_to_the_stores_own_copy(self, site: Site) -> None:
+    @pytest.mark.parametrize("place", ["archive", "both", "disks", "minority"])
+    def test_rejects_a_store_with_other_data_and_changes_nothing(
+        self, site: Site, place: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         site.source.running(5)
-        self.start(site, restore_point="2000-01-01T00:00:00+00:00")
-        assert site.content().last.index == len(site.old.history.entries) + 1
+        if place != "archive":
+            site.start("first")
+        if place == "minority":
+            minority = replace(site.content(), configuration=voters(3))
+            monkeypatch.setattr(site, "read_contents", lambda *_: [minority])
+        objects, directories = dict(site.path.bucket.objects), list(site.root.glob("g/*"))
+        with pytest.raises(ConfigError, match="exists already with other data"):
+            self.start(site, **({} if place in ("archive", "both") else {"archive": None}))
+        assert (site.path.bucket.objects, list(site.root.glob("g/*"))) == (objects, directories)
+
+    def test_an_unknown_origin_is_not_a_missing_one(self, site: Site) -> None:
+        """A keeper whose members are all lost knows no origin, and the retried job must still get its recovery."""
+        options = site.options(restore_from=ArchiveOptions(storage_path="/production"))
+        assert "was not read" in unused_requests(options, options.public(), list, was_running=True)[0]
+        with pytest.raises(ConfigError, match="exists already with other data"):
+            unused_requests(options, {**options.public(), "origin": None}, list, was_running=True)
 
     def test_takes_a_time(self, site: Site, production: rig.Leader) -> None:
         time, length = format_time(site.source.now_us()), len(production.history.entries)

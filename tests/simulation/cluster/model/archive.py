@@ -53,9 +53,9 @@ class ModelRestorer:
     def release(self) -> None:
         """No other Ray cluster waits for the archive."""
 
-    def preview(self, local: Sequence[LocalData], survivors: Sequence[Survivor] | None) -> Decision:
+    def preview(self, local: Sequence[LocalData], survivors: Sequence[Survivor], is_recovery: bool) -> Decision:
         archive = self._archive
-        if archive.is_down and survivors is not None:
+        if archive.is_down and is_recovery:
             raise BucketUnreachable("planted")
         decision = Decision(
             action=Action.CREATE,
@@ -78,7 +78,7 @@ class ModelRestorer:
             size = len(self._model.groups[archive.restorable].committed.configuration.slots())
             decision = replace(decision, action=Action.RESTORE, members=size, needs_flush=archive.needs_first_snapshot)
             decision = replace(decision, rollbacks=("an earlier restore point",))
-            if survivors is not None:
+            if is_recovery:
                 decision = replace(decision, source_cluster_id=archive.restorable, loss="unflushed writes are lost")
         self._decision = decision
         return decision
