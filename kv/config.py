@@ -69,9 +69,9 @@ class Limits:
             as they are, and other values as msgpack or pickle. At most 32 MiB. Default: 1 MiB.
         batch_bytes_max: Maximum size of one `put_many` command, of the request and the response of one `get_many`, and
             of one page of a scan. The default grows to fit the largest put. Default: 8 MiB.
-        lease_ttl_ms_min: Shortest time to live (TTL) of a lease. A holder renews its lease after each third of the TTL,
-            so the lease survives a leader change that takes up to two thirds of the TTL. With the default timeouts,
-            replacing a frozen leader takes up to 3 s. Default: 5,000 ms.
+        lease_ttl_ms_min: Shortest time to live (TTL) of a lease. A holder renews so short a lease after each sixth of
+            the TTL, and gives it up after five sixths. So it survives a leader change of up to two thirds of the TTL.
+            With the default timeouts, replacing a frozen leader takes up to 3 s. Default: 5,000 ms.
         state_bytes_max: The quota: the memory that keys, values and queue items may take in each server. Writes that
             would exceed it are rejected with `StoreFull`. This setting applies only to a new store; use
             `Client.set_quota` for an existing store. Default: 1 GiB.

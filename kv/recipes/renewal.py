@@ -1,8 +1,8 @@
 """The clock for leases, and the thread that renews all leases of a process.
 
-A holder measures the TTL from before it sent the request that granted or renewed its lease, and the store waits longer
-than that (kv/server/leases.py). So the holder knows of an expiry before the store acts on it. Every check reads a clock
-that keeps running while the machine is suspended. No clock can reveal that a virtual machine was frozen from outside.
+A holder counts five sixths of the TTL, from before it sent the request that granted or renewed its lease. So it knows
+of an expiry before the store acts on it, even if the leader's clock runs 20 % faster. Every check reads a clock that
+keeps running while the machine is suspended. No clock can reveal that a virtual machine was frozen from outside.
 
 `Renewer` decides what to renew: as soon as one lease of a store is due, it renews all leases of that store together.
 `ThreadedRenewer` adds the thread that checks every `POLL_S`. A late check shows that the process has *stalled*, for
@@ -25,6 +25,7 @@ from raft_actors.client.operation import OperationKind, OperationReport, RawRequ
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient
 from raft_actors.common.clock import REAL, ClientRuntime, Worker
+from raft_actors.core.read_lease import RATE_PERCENT_MAX
 from raft_actors.errors import OperationError, RaftActorsError, Superseded
 from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
 from raft_actors.kv.protocol.leases import encode_renew
@@ -38,6 +39,8 @@ POLL_S: Final = 0.5
 INTERVAL_S_MAX: Final = 5.0 - POLL_S
 """A renewal is due after this many seconds whatever the TTL, so that one is sent at least every 5 s: renewals are how a
 holder learns of a revocation or a restore."""
+FAILOVER_S: Final = 3.0 + POLL_S
+"""Seconds that a lease should have left when its renewal is due: enough to replace a frozen leader."""
 TIMEOUT_S_MAX: Final = 30.0
 """The longest timeout of a renewal, so that only a few are in flight during an outage."""
 STALL_S: Final = 1.0
@@ -63,9 +66,17 @@ class Renewable(Protocol):
     def mark_ended(self) -> None: ...
 
 
+def trusted_s(ttl_s: float) -> float:
+    """Returns the seconds for which a holder trusts a lease: until a leader with the fastest allowed clock has counted
+    the whole TTL."""
+    return ttl_s * 100 / RATE_PERCENT_MAX
+
+
 def interval_s(ttl_s: float) -> float:
-    """Returns the seconds after which a lease with this TTL is due for renewal."""
-    return min(ttl_s / RENEWED_PER_TTL, INTERVAL_S_MAX)
+    """Returns the seconds after which a lease with this TTL is due for renewal. A short one is due up to twice as
+    soon, so that it survives a failover."""
+    usual_s = ttl_s / RENEWED_PER_TTL
+    return min(usual_s, INTERVAL_S_MAX, max(usual_s / 2, trusted_s(ttl_s) - FAILOVER_S))
 
 
 def process_renewer() -> Renewer:

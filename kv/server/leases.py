@@ -4,9 +4,9 @@ machine.py grants, renews and ends leases here. Locks and claims on queue items 
 time*, the timestamps of log entries, so all members expire a lease at the same entry. A *void* lease has ended, but its
 keys are not deleted yet.
 
-A holder must know that its lease has expired before another process may act on that. It counts `ttl_ms` from before it
-sent the request that granted or renewed the lease; the store counts 3 % more, from the entry that carries the request.
-So the store never expires a lease first if the clocks of holder and leader drift by at most 1 %.
+A holder must know that its lease has expired before another process may act on that. The store counts `ttl_ms` and 3 %
+more, from the entry that has granted or renewed the lease. Old logs must replay alike, so that margin never changes.
+The allowance for the clocks' rates is the holder's, which gives the lease up earlier (kv/recipes/renewal.py).
 
 A restore or a recovery makes all leases void at once, and pauses grants, so that the earlier holders learn of the end
 before there are new holders. The keys of void leases go in bounded steps, like those of expired ones.

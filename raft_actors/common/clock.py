@@ -42,7 +42,7 @@ COUNTS_SLEEP: Final = _SLEEP_CLOCK is not None
 ACTOR_LEASE_S: Final = 0.1
 """Seconds for which a durable actor answers reads without asking its store (its commit/lease.py)."""
 ACTOR_LEASE_WAIT_S: Final = 0.15
-"""Seconds to wait for the end of such a lease, which is enough until the holder's clock is a third slow. Releases work
+"""Seconds to wait for the end of such a lease, which leaves more than `RATE_PERCENT_MAX` demands. Releases work
 together only if no lease of one outlasts the wait of another."""
 
 

@@ -1,8 +1,8 @@
 """Read leases: for half a second the leader may answer reads without asking a majority.
 
 The leader's server holds the lease (raft_actors/server/reads.py). reads.py grants leases. This file tracks when
-they end, and which commits must wait until then. These are the only rules whose safety rests on clocks. The store's key
-leases are unrelated.
+they end, and which commits must wait until then. These are Raft's only rules whose safety rests on clocks. The store's
+key leases share only the bound on the clocks' rates.
 
 For example, the leader is cut off just after it has granted a lease. Its server still answers reads from its own state,
 for up to half a second. A new leader may be elected meanwhile, but commits nothing until the lease has surely ended.
@@ -31,7 +31,8 @@ from raft_actors.core.state import Leading, ReadLeaseHolder, State
 from raft_actors.core.types import LogIndex
 
 RATE_PERCENT_MAX: Final = 120
-"""How fast one member's clock may run, against another's. By default chrony slews a clock by up to a twelfth, in either
+"""How fast one machine's clock may run, against another's: the one bound for all that a holder times, which is read
+leases, and the store's leases, locks and claims. By default chrony slews a clock by up to a twelfth, in either
 direction, and 13/11 is 118 %."""
 
 

@@ -60,7 +60,7 @@ class TestWhatAClockDecides:
         assert verdict
         assert not verdict.reasons
 
-    @pytest.mark.parametrize(("rate", "overlaps"), [(0.99, False), (0.7, True)])
+    @pytest.mark.parametrize(("rate", "overlaps"), [(0.834, False), (0.6, True)])
     def test_two_clients_hold_a_lock_only_outside_the_bound(self, rate: float, overlaps: bool) -> None:
         with simulate(seed=1) as sim:
             ann, bob = sim.connect("ann"), sim.connect("bob")
@@ -69,6 +69,19 @@ class TestWhatAClockDecides:
             sim.faults.isolate("ann")
             bob.lock("l", ttl_s=5).acquire()
             assert held.alive is overlaps
+
+    def test_no_holder_outlasts_its_lease_while_the_clocks_are_slewed_apart(self) -> None:
+        with simulate(seed=1) as sim:
+            ann, bob = sim.connect("ann"), sim.connect("bob")
+            sim.faults.skew_clock("ann", 11 / 12)
+            sim.faults.skew_clock("leader", 13 / 12)
+            ann.queue("q").put("job")
+            claim = ann.queue("q").claim()
+            assert claim is not None
+            held = [claim, ann.lease(), ann.semaphore("s", permits=2).acquire(), ann.lock("l").acquire()]
+            sim.faults.isolate("ann")
+            bob.lock("l").acquire()
+            assert [each.alive for each in held] == [False] * 4
 
     def test_a_fast_client_renews_in_time_for_its_own_clock(self) -> None:
         with simulate() as sim:

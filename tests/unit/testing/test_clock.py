@@ -46,7 +46,7 @@ def test_living_holders_and_waiters_are_renewed(kv_store: kv.Client, kv_clock: M
             before = [each.lease_id for each in kv_store.contenders()]
             kv_clock.advance(300)
             assert [each.lease_id for each in kv_store.contenders()] == before
-            assert (held.remaining_s, lease.remaining_s, claim.alive) == (15, 5, True)
+            assert (held.remaining_s, lease.remaining_s, claim.alive) == (12.5, pytest.approx(25 / 6), True)
         waiting.result(LONG_S).release()
 
 

@@ -92,10 +92,11 @@ class TestALease:
     ) -> None:
         lease = store.lease(ttl_s=TTL_S)
         store.put("a", 1, lease=lease)
-        clocks.pass_time(TTL_S - 0.01, awake=False)
+        clocks.pass_time(TTL_S * 5 / 6 - 0.01, awake=False)
         assert lease.alive
-        clocks.pass_time(0.01, awake=False)
+        clocks.pass_time(0.02, awake=False)
         assert (lease.alive, lease.remaining_s) == (False, 0)
+        clocks.pass_time(TTL_S / 6, awake=False)
         store.put("b", 1)
         assert store.get("a") == 1
         clocks.pass_time(TTL_S * 0.03, awake=False)
@@ -119,7 +120,7 @@ class TestALease:
         servers.release()
         servers.holding = False
         store.get("a")
-        assert lease.remaining_s == pytest.approx(TTL_S * 3 / 4)
+        assert lease.remaining_s == pytest.approx(TTL_S * (5 / 6 - 1 / 4))
 
     def test_a_late_renewal_does_not_revive_an_expired_lease(self, store: kv.Client, clocks: Clocks) -> None:
         """A renewal that was under way when the process stood still comes too late."""
