@@ -14,6 +14,9 @@ loss; and slow disks. The last column has `ARGS="--requests-only --seed=74000"`.
     p99 has no interval, of one run and of five                   28, 8                        19, 4
     `compare` claims a difference between equal sweeps            1                            1
     `compare` calls a p50 "slower" that is 1.2 times as long      81                           100
+
+A sixth condition has an outage: the leader is killed, and 0 to 5 % of a run's puts time out. With `ARGS="--seeds=12"`,
+`compare` claims more or fewer failures in none of 200 tables of equal outages.
 """
 
 from __future__ import annotations

@@ -91,10 +91,10 @@ def compare(
 
     one_failed_share, other_failed_share: the fractions of the operations that got no answer. failure_verdict compares
     them: "more failures", "fewer failures", "no change" (within a factor of 1.25, or none at all), or "cannot tell".
+    The failures of a single short outage may be chance, so they show no difference.
 
     runs: the number of runs on the side that has fewer. Below five, a verdict holds only for these very runs, because
-    runs also differ by chance, as in whether an outage makes operations fail. To judge a change, pass five runs or more
-    of each side, joined by `concat`.
+    runs on Ray also differ by chance. To judge a change, pass five runs or more of each side, joined by `concat`.
 
     Args:
         one: The baseline: a run, its `ops`, or those of several runs from `concat`.
@@ -215,16 +215,14 @@ def _compare_failures(one: _Sample, other: _Sample, errors: float) -> str:
     """Tests whether chance explains the difference between the shares of failures.
 
     An outage makes many operations fail together, so the binomial standard error can be too small. The test therefore
-    also uses the variance between the blocks of each side. Whole runs differ by chance in how many operations an outage
-    fails, so the worse side's variance counts if its blocks are runs. Within a single run it does not: a long outage
-    would widen the confidence interval enough to hide itself. The better side's variance then stands for both.
+    also uses the variance between the blocks of both sides. One short outage is thus no evidence, whatever it fails:
+    the same kill fails no operation in one run and dozens in the next. The verdict on the latency names that outage.
     """
     better, worse = sorted((one, other), key=lambda each: each.failed_share)
     pooled = (one.failed_share * one.size + other.failed_share * other.size) / (one.size + other.size)
     error_if_independent = math.sqrt(pooled * (1 - pooled) * (1 / one.size + 1 / other.size))
-    scattered = worse if worse.run_count >= RUNS_MIN else better
-    critical_value = student(errors, min(better.block_count, scattered.block_count) - 1)
-    error_of_blocks = math.hypot(better.failed_share_error, scattered.failed_share_error)
+    critical_value = student(errors, min(one.block_count, other.block_count) - 1)
+    error_of_blocks = math.hypot(one.failed_share_error, other.failed_share_error)
     margin = critical_value * max(error_if_independent, error_of_blocks)
     if worse.failed_share - margin > better.failed_share:
         return "more failures" if worse is other else "fewer failures"

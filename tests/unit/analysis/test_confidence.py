@@ -114,6 +114,10 @@ def test_five_runs_tell_more_failures_from_a_chance_outage(
     assert [analysis.compare(*pair)["failure_verdict"][0] for pair in ((calm, hit), (hit, calm))] == verdicts
 
 
+def test_one_short_outage_shows_no_difference_between_single_runs() -> None:
+    assert analysis.compare(with_outages(0), with_outages(40))["failure_verdict"][0] == "cannot tell"
+
+
 def test_an_operation_that_only_one_side_has_gets_its_rows() -> None:
     puts, gets, adds = frame(np.ones(200)), frame(np.full(200, 2.0), op="get"), frame(np.full(200, math.inf), op="add")
     found = analysis.compare(pd.concat([puts, gets]), pd.concat([puts, adds]), quantiles=[0.5]).set_index("op")
