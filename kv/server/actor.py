@@ -47,7 +47,7 @@ from raft_actors.protocol.client_messages import (
     encode_submit,
 )
 from raft_actors.protocol.codec import Malformed, split_fragments
-from raft_actors.protocol.rejections import MachineStopped
+from raft_actors.protocol.rejections import MachineStopped, NotCaughtUp
 from raft_actors.server import settings as application_settings
 from raft_actors.server.actor import ApplicationActor
 from raft_actors.server.machine import Succession
@@ -159,6 +159,8 @@ class KVServer(ApplicationActor):
                 return OperationError(f"{me} rejected the operation, and nothing happened: {why}; try again later")
             case application_messages.InDoubt():
                 return OperationError(f"{me} rejected the operation, because {answer.why}; {answer.advice}")
+            case NotCaughtUp():
+                return OperationError(f"{me} has not caught up since its start: ask another one, or use a kv.Client")
             case Unknown(why=why):
                 return OperationError(
                     f"{me} does not know the outcome of the operation ({why}): repeat it only with a condition",

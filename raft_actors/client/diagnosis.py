@@ -14,7 +14,13 @@ from raft_actors.client.route import Route, ServerPace
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError
 from raft_actors.protocol.client_messages import Answer, Done, QueryAnswer, QueryDone, Uploading
-from raft_actors.protocol.rejections import HUNG_CALL_ADVICE, AwaitingFirstSnapshot, InDoubt, MachineStopped
+from raft_actors.protocol.rejections import (
+    HUNG_CALL_ADVICE,
+    AwaitingFirstSnapshot,
+    InDoubt,
+    MachineStopped,
+    NotCaughtUp,
+)
 
 
 class Diagnosis:
@@ -32,6 +38,8 @@ class Diagnosis:
         """The server whose latest answer was `InDoubt`, unless another leader has served this client since."""
         self._machine_stopped: str | None = None
         """Why a member's state machine has stopped, if a server has said so since the last successful call."""
+        self._is_catching_up = False
+        """Whether a server has answered `NotCaughtUp` since the last successful call."""
         self._is_unreadable = False
         """Whether the latest answer could not be decoded."""
         self.hung_call: str | None = None
@@ -44,7 +52,9 @@ class Diagnosis:
         if data is not None:
             self._is_unreadable = answer is None
         if isinstance(answer, Done | QueryDone):
-            self._machine_stopped = None
+            self._machine_stopped, self._is_catching_up = None, False
+        elif isinstance(answer, NotCaughtUp):
+            self._is_catching_up = True
         elif isinstance(answer, MachineStopped):
             self._machine_stopped = answer.why
         if self._awaiting_first_snapshot or isinstance(answer, AwaitingFirstSnapshot):
@@ -83,6 +93,8 @@ class Diagnosis:
         if unreachable and recent and recent.has_just_answered and recent.leader == unreachable.leader:
             unreachable = None
         cause = self._cause_of_silence()
+        if cause is None and kind is OperationKind.STALE and self._is_catching_up:
+            cause = "A member has not caught up with a leader since its start, and gives no stale read until it has"
         error_of = partial(
             outcomes.deadline_passed,
             now_ms=now_ms,

@@ -16,6 +16,9 @@ back by the network until after the read arrived, carries an older number.
 So a read waits for no disk, except in two cases. A new leader may have to commit one entry first (step 1). And appends
 that wait for a follower's disk may fill all four of its threads, which leaves none for a heartbeat. That takes repeated
 appends after a loss, or an `appends_in_flight_max` above its default of 3.
+
+Stale reads ask nobody, but a member that has just started may hold nothing, or know nothing to be committed. So it
+gives none until it has *caught up*: its commit index has reached that of a leader for which step 1 holds.
 """
 
 from __future__ import annotations
@@ -67,6 +70,12 @@ def confirm_reads(state: State, leading: Leading, now_ms: int, out: list[Effect]
             out.append(ReadConfirmed(read_id=read.read_id, read_index=read_index))
     if leading.reads and leading.reads[0].beat > leading.beat:
         broadcast(state, leading, now_ms, out)
+
+
+def note_caught_up(state: State, leading: Leading) -> None:
+    """A leader has caught up once it knows what earlier terms have committed. following.py has a follower's rule."""
+    if state.commit_index >= leading.last_index_at_election:
+        state.has_caught_up = True
 
 
 # -- read leases -----------------------------------------------------------------------------------------------------

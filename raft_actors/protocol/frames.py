@@ -67,6 +67,8 @@ class IpcKind(IntEnum):
     """From a server's watchdog, on a connection of its own. Payload: a sentence in UTF-8, or none."""
     ROWS = 27
     """From a client that has lost Ray: recorded rows, which the server forwards unread (client/remote_recorder.py)."""
+    CAUGHT_UP = 28
+    """From the peer, without a payload. Number: the index from which the server's state may answer stale reads."""
 
 
 PROPOSE_KINDS: Final = {

@@ -67,7 +67,8 @@ _PRE_VOTE_FORM: Final = Struct("<QQQQ")  # term, last term, last index, campaign
 _PRE_VOTE_REPLY_FORM: Final = Struct("<QBQ")  # term, granted, campaign
 _REQUEST_VOTE_FORM: Final = Struct("<QQQ")  # term, last term, last index
 _REQUEST_VOTE_REPLY_FORM: Final = Struct("<QB")  # term, granted
-_APPEND_FORM: Final = Struct("<QQQQQqI")  # term, previous term, its index, leader commit, beat, log time, entry count
+_APPEND_FORM: Final = Struct("<QQQQBQqI")
+"""Term, previous term, its index, leader commit, current?, beat, log time, entry count."""
 _APPEND_REPLY_FORM: Final = Struct("<QBQQQBQQQBQ")
 """Term, success, request term, previous index, match; conflict?, its term and index; beat; writing?, after which."""
 _INSTALL_FORM: Final = Struct("<QQQqIQQQq")
@@ -220,7 +221,7 @@ def _encode_message(message: Message) -> tuple[MessageKind, bytes]:
     match message:
         case AppendEntries(term=term, prev_entry=prev, entries=entries, leader_commit=commit, beat=beat):
             return MessageKind.APPEND_ENTRIES, _APPEND_FORM.pack(
-                term, prev.term, prev.index, commit, beat, message.log_time_ms, len(entries)
+                term, prev.term, prev.index, commit, message.is_commit_current, beat, message.log_time_ms, len(entries)
             )
         case AppendEntriesReply(conflict=conflict):
             return MessageKind.APPEND_ENTRIES_REPLY, _APPEND_REPLY_FORM.pack(
@@ -303,12 +304,13 @@ def _decode_message(kind: int, data: bytes, at: int) -> Message:
 def _decode_append_entries(data: bytes, at: int) -> AppendEntries:
     if len(data) - at < _APPEND_FORM.size:
         raise Malformed(f"AppendEntries cut off: {len(data) - at} bytes")
-    term, prev_term, prev_index, commit, beat, log_time_ms, count = _APPEND_FORM.unpack_from(data, at)
+    term, prev_term, prev_index, commit, is_current, beat, log_time_ms, count = _APPEND_FORM.unpack_from(data, at)
     return AppendEntries(
         term=Term(term),
         prev_entry=EntryId(prev_term, prev_index),
         entries=read_entries(data, at + _APPEND_FORM.size, count),
         leader_commit=LogIndex(commit),
+        is_commit_current=boolean_of(is_current),
         beat=beat,
         log_time_ms=log_time_ms,
     )

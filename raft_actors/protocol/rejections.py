@@ -77,5 +77,11 @@ class MachineStopped:
 
 
 @dataclass(frozen=True, slots=True)
+class NotCaughtUp:
+    """Definite, nothing was read: this member has not caught up since its start, so it gives no stale read. Ask another
+    member."""
+
+
+@dataclass(frozen=True, slots=True)
 class ShuttingDown:
     """Definite, nothing was appended: the group saves its last writes, and then ends."""

@@ -194,6 +194,8 @@ class Applier:
         self.applied_index = LogIndex(0)
         """The last entry applied; 0 before the first."""
         self._applied_term = Term(0)
+        self._caught_up_index: LogIndex | None = None
+        """What a leader had committed at some time after this member's start; None until the peer has said so."""
         self.stopped: Stopped | None = None
         """Why this applier has stopped applying, as reported to the peer; None while it runs."""
         self.provenance: Provenance | None = None
@@ -204,6 +206,11 @@ class Applier:
     @property
     def applied(self) -> EntryId:
         return EntryId(self._applied_term, self.applied_index)
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether this state may answer stale reads. That never ends, even if the peer is cut off or restarts."""
+        return self._caught_up_index is not None and self.applied_index >= self._caught_up_index
 
     @property
     def state_hash(self) -> bytes:
@@ -294,6 +301,11 @@ class Applier:
         """Handles the peer's notice that it has lost leadership. A notice from an earlier epoch is ignored."""
         if notice.epoch == self.epoch:
             self._proposals.leadership_lost(notice.proposals)
+
+    def peer_caught_up(self, index: LogIndex) -> None:
+        """Handles the notice that the attached peer has caught up at `index`. The first notice stays in force."""
+        if self.epoch is not None and self._caught_up_index is None:
+            self._caught_up_index = index
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
 

@@ -189,6 +189,8 @@ class PeerLink(asyncio.Protocol):
                 self._applying = frame.number, application_messages.decode_apply(frame.payload)
             case IpcKind.LEADERSHIP_LOST:
                 self._server.peer_lost_leadership(application_messages.LEADERSHIP_LOST.decode(frame.payload))
+            case IpcKind.CAUGHT_UP:
+                self._server.peer_caught_up(LogIndex(frame.number))
             case IpcKind.ASK_SLICE:
                 self._server.peer_asks_slice(application_messages.ASK_SLICE.decode(frame.payload), self)
             case IpcKind.PROPOSE_ANSWER:

@@ -62,7 +62,7 @@ from raft_actors.protocol.client_messages import (
 )
 from raft_actors.protocol.codec import Codec, Malformed
 from raft_actors.protocol.frames import IpcKind
-from raft_actors.protocol.rejections import MachineStopped
+from raft_actors.protocol.rejections import MachineStopped, NotCaughtUp
 from raft_actors.server.applier import ApplicationStopped, Applier
 from raft_actors.server.callers import RecentCallers
 from raft_actors.server.flushes import HOLD_MS, Flushes
@@ -402,6 +402,11 @@ class Server:
             self.applier.leadership_lost(news)
             self._advance()
 
+    def peer_caught_up(self, index: LogIndex) -> None:
+        """The peer has caught up with a leader, at this commit index."""
+        if self.applier is not None:
+            self.applier.peer_caught_up(index)
+
     def peer_asks_slice(self, asked: application_messages.AskSlice, link: SliceReceiver) -> None:
         """The peer requests the next slice of the state."""
         self._ports.spawn(self._ports.snapshots.give(self.applier, asked, link))
@@ -513,10 +518,12 @@ class Server:
 
         if leased_index is not None:
             self._read(request, leased_index, deadline_ms, answer)
-        elif request.consistency == "stale":
+        elif request.consistency != "stale":
+            self._queue_read(on_read_index, request.timeout_ms, is_in_loop=request.is_in_loop)
+        elif self.applier is not None and self.applier.has_caught_up:
             self._read(request, LogIndex(0), deadline_ms, answer)
         else:
-            self._queue_read(on_read_index, request.timeout_ms, is_in_loop=request.is_in_loop)
+            reply(QUERY_ANSWER.encode(NotCaughtUp()))
         self._advance()
 
     def _note_caller(self, client_id: bytes) -> None:

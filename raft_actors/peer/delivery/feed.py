@@ -80,6 +80,8 @@ class ServerFeed:
         """When the attached server last reached its target index; None if it has not yet."""
         self._target_index: LogIndex | None = None
         """The applied index at which `served_ms` next advances; None before the server's first answer."""
+        self.owes_caught_up = False
+        """Whether the server has yet to be told, since it attached, that its peer has caught up."""
 
     def absent_ms(self, now_ms: int) -> int:
         """Returns how long the server has been detached or has left a call unanswered; 0 if neither."""
@@ -96,6 +98,7 @@ class ServerFeed:
         self._absent_since_ms = self._entry_due_ms = self.served_ms = self._target_index = self.state_bytes = None
         self.applied_index = applied_index
         self.last_answer = None
+        self.owes_caught_up = True
 
     def detach(self, now_ms: int) -> None:
         """The server is gone; it comes back with another epoch."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId
+from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, LogIndex
 from raft_actors.peer.delivery.feed import ApplyCall
 from raft_actors.peer.environment import ApplyDone
 from raft_actors.protocol.application_messages import AskSlice, LeadershipLost, ProposeRejection, Restore
@@ -26,6 +26,10 @@ class DirectLink:
 
     def apply(self, call: ApplyCall, done: ApplyDone) -> None:
         self.waiting.append((call, done))
+
+    def caught_up(self, index: LogIndex) -> None:
+        if self._member.applier is not None:
+            self._member.applier.peer_caught_up(index)
 
     def proposal_rejected(self, number: int, rejection: ProposeRejection) -> None:
         if self._member.applier is not None:

@@ -236,6 +236,7 @@ def append(
     entries: Sequence[Entry] = (),
     *,
     commit: int = 0,
+    is_commit_current: bool = False,
     beat: int = 0,
     log_time_ms: int = 0,
 ) -> AppendEntries:
@@ -244,6 +245,7 @@ def append(
         prev_entry=prev,
         entries=tuple(entries),
         leader_commit=commit,
+        is_commit_current=is_commit_current,
         beat=beat,
         log_time_ms=log_time_ms,
     )

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Genesis
-from raft_actors.core.types import MemberId, Role
+from raft_actors.core.types import LogIndex, MemberId, Role
 from raft_actors.peer.delivery.feed import ApplyCall
 from raft_actors.peer.disk_faults import WriteWatch
 from raft_actors.peer.engine import PeerEngine, restored_state
@@ -116,6 +116,9 @@ class Application:
 
     def leadership_lost(self, news: application_messages.LeadershipLost) -> None:
         self.applier.leadership_lost(news)
+
+    def caught_up(self, index: LogIndex) -> None:
+        self.applier.peer_caught_up(index)
 
     def report_archive(self, archive: application_messages.ArchiveState) -> None:
         self.flushes.update(archive)

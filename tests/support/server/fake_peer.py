@@ -72,10 +72,13 @@ class Connection:
     async def take_attach(self) -> Attach:
         return application_messages.ATTACH.decode((await self.take(IpcKind.ATTACH)).payload)
 
-    async def answer_attach(self, answer: application_messages.AttachAnswer) -> Attach:
-        """Receives an attach request, and answers it."""
+    async def answer_attach(self, answer: application_messages.AttachAnswer, *, has_caught_up: bool = True) -> Attach:
+        """Receives an attach request, and answers it. By default, the state that attaches may answer stale reads."""
         request = await self.take_attach()
-        await self.send((IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(answer)))
+        frames = [(IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(answer))]
+        if has_caught_up and isinstance(answer, Attached):
+            frames.append((IpcKind.CAUGHT_UP, answer.first_index - 1, b""))
+        await self.send(*frames)
         return request
 
     async def apply(self, request: application_messages.Apply, number: int = 1) -> application_messages.ApplyAnswer:

@@ -44,7 +44,7 @@ from raft_actors.protocol.client_messages import (
     Uploading,
 )
 from raft_actors.protocol.codec import COUNT_MAX, Codec
-from raft_actors.protocol.rejections import MachineStopped
+from raft_actors.protocol.rejections import MachineStopped, NotCaughtUp
 from raft_actors.protocol.slices import SLICE, SLICE_REQUEST, Slice, SliceRequest
 from tests.support.server.builders import EPOCH
 
@@ -139,6 +139,7 @@ MESSAGES: list[tuple[Codec[Any], Any]] = [
     (QUERY_ANSWER, Overloaded()),
     (QUERY_ANSWER, Unknown(why="deadline")),
     *((codec, MachineStopped(why="KeyError")) for codec in (ANSWER, QUERY_ANSWER)),
+    (QUERY_ANSWER, NotCaughtUp()),
     *((codec, Superseded(why="owner 8")) for codec in (application_messages.PROPOSE_ANSWER, ANSWER, QUERY_ANSWER)),
     *(
         (codec, AwaitingFirstSnapshot(why="403"))

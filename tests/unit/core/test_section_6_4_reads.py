@@ -17,6 +17,7 @@ from raft_actors.core.types import EntryId
 from tests.support.core.builders import (
     SETTINGS,
     Peer,
+    append,
     append_reply,
     elected,
     follower,
@@ -244,3 +245,36 @@ def test_reads_are_answered_in_the_order_of_their_rounds() -> None:
         answered += [read for read, _ in confirmed(peer.accepted(member))]
     assert answered == sorted(set(answered)) == list(range(1, len(answered) + 1))
     assert len(answered) >= 6
+
+
+class TestCatchingUp:
+    """A member gives stale reads only once its commit index has reached the current one of a leader."""
+
+    def test_a_new_leader_has_caught_up_and_says_so_once_its_log_is_committed(self) -> None:
+        peer = leader(log=log_of(1, 1))
+        assert not any(each.is_commit_current for each in requests(peer.beat(), AppendEntries).values())
+        assert not peer.state.has_caught_up
+        peer = steady_state_leader(log=log_of(1, 1))
+        assert requests(peer.beat(), AppendEntries)[1].is_commit_current
+        assert peer.state.has_caught_up
+
+    def test_the_leader_of_an_empty_log_has_caught_up_at_once(self) -> None:
+        assert leader().state.has_caught_up
+
+    @pytest.mark.parametrize(
+        ("commit", "is_current", "has_caught_up"),
+        [(0, False, False), (2, False, False), (3, True, False), (2, True, True)],
+    )
+    def test_a_follower_must_reach_a_current_commit_index(
+        self, commit: int, is_current: bool, has_caught_up: bool
+    ) -> None:
+        peer = follower(log=log_of(1, 1))
+        peer.ask(append(1, EntryId(1, 2), commit=commit, is_commit_current=is_current))
+        assert peer.state.has_caught_up is has_caught_up
+
+    def test_an_uncommitted_tail_delays_nothing_and_a_later_lag_undoes_nothing(self) -> None:
+        peer = follower(log=log_of(1, 1, 1))
+        peer.ask(append(2, EntryId(1, 1), commit=1, is_commit_current=True))
+        assert peer.state.has_caught_up
+        peer.ask(append(2, EntryId(1, 1), commit=9, is_commit_current=True, beat=1))
+        assert peer.state.has_caught_up

@@ -47,6 +47,7 @@ class Ports(snapshot_bench.Ports):
         self.applies: list[ApplyCall] = []
         self.proposed: dict[int, ProposeAnswer] = {}
         self.cuts = 0
+        self.caught_up_at: list[LogIndex] = []
         self.reports: list[HashReport] = []
         self.invited: list[tuple[MemberId, DirectoryId]] = []
         self.others: tuple[MemberId, ...] = ()
@@ -60,6 +61,9 @@ class Ports(snapshot_bench.Ports):
 
     def apply(self, call: ApplyCall) -> None:
         self.applies.append(call)
+
+    def caught_up(self, index: LogIndex) -> None:
+        self.caught_up_at.append(index)
 
     def disconnect_server(self) -> None:
         self.cuts += 1

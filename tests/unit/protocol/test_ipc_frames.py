@@ -68,6 +68,7 @@ class TestFormat:
             "STOPPED": 25,
             "HUNG_CALL": 26,
             "ROWS": 27,
+            "CAUGHT_UP": 28,
         }
 
     def test_an_oversized_payload_fails_an_assertion(self) -> None:

@@ -39,7 +39,7 @@ from raft_actors.protocol.client_messages import (
     encode_submit,
 )
 from raft_actors.protocol.frames import IpcFrame, IpcKind
-from raft_actors.protocol.rejections import MachineStopped
+from raft_actors.protocol.rejections import MachineStopped, NotCaughtUp
 from raft_actors.relay.bundles import RELAY_ID_BYTES, decode_frames, encode_frames
 from raft_actors.server import actor as actor_module
 from raft_actors.server import server as server_module
@@ -594,10 +594,24 @@ class TestReads:
 
     def test_a_stale_read_does_not_ask_the_peer(self) -> None:
         async def scenario(pair: Pair) -> None:
-            answer = await pair.query(b"1", consistency="stale")
-            assert isinstance(answer, Unknown)  # no state yet
+            assert await pair.query(b"1", consistency="stale") == NotCaughtUp()  # no state yet
             await pair.attached()
             assert await pair.query(b"1", consistency="stale") == found(b"1:", applied_index=0)
+
+        run_with_actor(scenario)
+
+    def test_stale_reads_begin_at_the_index_that_the_peer_names(self) -> None:
+        async def scenario(pair: Pair) -> None:
+            peer = await pair.listening.accept()
+            epoch = (await peer.answer_attach(attached(), has_caught_up=False)).epoch
+            await peer.apply(apply_request(1, entry(b"x"), epoch=epoch))
+            assert await pair.query(b"all", consistency="stale") == NotCaughtUp()
+            await peer.send((IpcKind.CAUGHT_UP, 3, b""))
+            await peer.apply(apply_request(2, entry(b"y"), epoch=epoch))
+            assert await pair.query(b"all", consistency="stale") == NotCaughtUp()
+            await peer.send((IpcKind.CAUGHT_UP, 9, b""))  # as from a restarted peer
+            await peer.apply(apply_request(3, entry(b"z"), epoch=epoch))
+            assert await pair.query(b"all", consistency="stale") == found(b"all:x,y,z", applied_index=3)
 
         run_with_actor(scenario)
 

@@ -32,6 +32,7 @@ from raft_actors.protocol.application_messages import (
 from raft_actors.protocol.client_messages import Unknown
 from raft_actors.protocol.codec import COUNT_MAX
 from raft_actors.protocol.frames import IpcKind
+from raft_actors.protocol.rejections import NotCaughtUp
 from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, STEP_BYTES, Slice, checked
 from raft_actors.server import snapshot_sender, snapshot_transfer
 from raft_actors.server.applier import Applier
@@ -455,8 +456,7 @@ class TestRestoring:
             peer = await pair.listening.accept()
             await peer.answer_attach(RESTORE)
             assert await pair.submit(b"a") == application_messages.NotLeader(leader=None)
-            answer = await pair.query(b"1", consistency="stale")
-            assert isinstance(answer, Unknown)
+            assert await pair.query(b"1", consistency="stale") == NotCaughtUp()
             await peer.take_attach()
             await asyncio.sleep(0)
 
