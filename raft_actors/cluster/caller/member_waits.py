@@ -117,14 +117,16 @@ def wait_for_spread(leader: GroupLeader, spread: int, deadline: Deadline, report
 def wait_for_successor(leader: GroupLeader, view: Membership, to: int | None, deadline: Deadline) -> DirectoryId | None:
     """Returns the directory of the voter `to`, or else of the best voter but the leader, once that voter is ready.
 
-    Does not wait if all candidates are down: the leader will reject the transfer, and say why. Raises
-    `TransferFailed` at the deadline.
+    Returns None if there is no such voter. Raises `TransferFailed` at the deadline, and at once if all candidates are
+    down: the leader would stop all writes while it tries.
     """
     leader_id, commit_index = view.leader, view.commit_index
     readiness = leader.readiness()
     while True:
         voters = [each for each in view.members if each.voter and each.member_id != leader_id]
         voters = [each for each in voters if to in (None, each.member_id)]
+        if not voters:
+            return None
         voters.sort(key=lambda each: (each.lag, each.silent_ms))
         reasons = []
         for voter in (each for each in voters if not each.is_down):
@@ -132,7 +134,12 @@ def wait_for_successor(leader: GroupLeader, view: Membership, to: int | None, de
                 return voter.directory_id
             reasons.append(f"member {voter.member_id}: {why}")
         if not reasons:
-            return voters[0].directory_id if voters else None
+            down = " and ".join(f"member {voter.member_id} is down" for voter in voters)
+            raise TransferFailed(
+                f"member {leader_id} still leads store {leader.group!r}, because {down}: bring the member back, or "
+                f"choose a voter that answers from {leader.listing()}",
+                outcome="not_done",
+            )
         if deadline.has_passed:
             raise TransferFailed(
                 f"member {leader_id} still leads store {leader.group!r}, because no successor could serve clients yet "

@@ -362,45 +362,52 @@ class Members:
             The new leader's id.
 
         Raises:
-            MembershipError: Leadership did not move to the requested member, the member does not exist, or no leader
-                answered in time.
+            MembershipError: The member does not exist or is down, leadership did not move to it in time, or no leader
+                answered. If the error's `outcome` is "unknown", leadership may still move.
         """
         deadline = self._leader.deadline(timeout_s)
+        may_move = False  # whether a member may have been told to campaign, and no later leader has been seen since
         while True:
-            view = self._leader.view(deadline)
-            if to is not None and view.leader == to:
-                return to
-            if to is not None and not self._leader.find_member(to, deadline).voter:
-                raise TransferFailed(f"member {to} does not vote, so it cannot become the leader: promote it first")
-            successor = wait_for_successor(self._leader, view, to, deadline)
+            with outcome_unknown_if(may_move):
+                view = self._leader.view(deadline)
+                if to is not None and view.leader == to:
+                    return to
+                if to is not None and not self._leader.find_member(to, deadline).voter:
+                    raise TransferFailed(f"member {to} does not vote, so it cannot become the leader: promote it first")
+                successor = wait_for_successor(self._leader, view, to, deadline)
             ended = self._leader.ask(view, partial(TransferRequested, to=successor))
-            if isinstance(ended, NotLeader):  # the leader has just stopped
-                ended = TransferEnded(question_id=0, done=False, why=TransferEnd.NOT_LEADER)
-            if isinstance(ended, TransferEnded) and ended.done:
-                leader = int(self._leader.next_leader(view, deadline))
-                if to is None or leader == to:
+            why = ended.why if isinstance(ended, TransferEnded) else None
+            if isinstance(ended, NotLeader):  # the leader has just stopped, perhaps in the middle of the transfer
+                why = TransferEnd.STEPPED_DOWN
+            may_move = may_move or why in (None, TransferEnd.UNCONFIRMED, TransferEnd.STEPPED_DOWN)
+            if why is TransferEnd.MOVED:
+                leader, may_move = int(self._leader.next_leader(view, deadline)), False
+                if leader != view.leader and to in (None, leader):
                     return leader
-                if not deadline.has_passed:
-                    continue  # the target lost leadership immediately, or another member was elected first
-                raise TransferFailed(
-                    f"leadership of store {self._group!r} moved to member {leader} instead of member {to}: try again",
-                    outcome="not_done",
-                )
-            if not isinstance(ended, TransferEnded):
-                raise TransferFailed(
-                    f"the leader, member {view.leader}, did not confirm in time whether leadership of store "
-                    f"{self._group!r} moved: run {self._leader.listing()} to see the current leader",
-                    outcome="unknown",
-                )
-            again = ended.why in (TransferEnd.NOT_LEADER, TransferEnd.STEPPED_DOWN)
-            if not again or deadline.has_passed:
-                raise TransferFailed(
-                    f"leadership of store {self._group!r} did not move ({ended.why.value}): member {view.leader} "
-                    f"still leads; see {self._leader.listing()} for members that lag, and try again",
-                    outcome="not_done",
-                )
+                if deadline.has_passed:  # otherwise try again: another member was elected first, or right afterwards
+                    wanted = "another member" if to is None else f"member {to}"
+                    raise TransferFailed(
+                        f"leadership of store {self._group!r} went to member {leader} instead of {wanted}: try again",
+                        outcome="not_done",
+                    )
+            elif deadline.has_passed or why not in (TransferEnd.NOT_LEADER, TransferEnd.STEPPED_DOWN):
+                raise self._transfer_failure(view, None if may_move else why)
 
     # -- steps of the calls -------------------------------------------------------------------------------------------
+
+    def _transfer_failure(self, view: Membership, why: TransferEnd | None) -> TransferFailed:
+        """Returns the error for a transfer that has certainly ended for this reason. None: it may still succeed."""
+        if why is None:
+            return TransferFailed(
+                f"the leader, member {view.leader}, did not confirm in time whether leadership of store "
+                f"{self._group!r} moved, and it may still move: see {self._leader.listing()} for the current leader",
+                outcome="unknown",
+            )
+        return TransferFailed(
+            f"member {view.leader} did not hand over the leadership of store {self._group!r} ({why.value}): see "
+            f"{self._leader.listing()} for the leader and for members that lag, and try again",
+            outcome="not_done",
+        )
 
     def _require_node(self, node: str | None) -> None:
         if node is None:

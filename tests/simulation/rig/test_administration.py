@@ -33,7 +33,7 @@ def test_an_unanswered_transfer_is_abandoned_and_the_leader_accepts_commands_aga
     group.cut(1, 2)
     transfer = group.transfer(1, 2)
     group.pass_time(700)
-    assert transfer.answer.why is TransferEnd.GIVEN_UP
+    assert transfer.answer.why is TransferEnd.UNCONFIRMED
     group.propose(1, b"x")
     group.deliver_all()
     assert group.applied(1) == [b"x"]

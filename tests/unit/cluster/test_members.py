@@ -281,6 +281,28 @@ class TestLeaderTransfer:
             Moving(0, 2).move_leader(3, timeout_s=0.01)
         assert rejection.value.outcome == "not_done"
 
+    def test_a_leader_that_is_elected_again_is_no_successor(self) -> None:
+        group = Moving(0, 0, 2)
+        assert (group.move_leader(), group.transfers) == (2, 2)
+
+    @pytest.mark.parametrize(
+        ("ends", "outcome"),
+        [
+            ([TransferEnd.GIVEN_UP], "not_done"),
+            ([TransferEnd.NOT_LEADER, TransferEnd.GIVEN_UP], "not_done"),
+            ([TransferEnd.UNCONFIRMED], "unknown"),
+            ([TransferEnd.STEPPED_DOWN, TransferEnd.GIVEN_UP], "unknown"),
+        ],
+    )
+    def test_the_outcome_is_unknown_once_the_target_may_have_been_told_to_campaign(
+        self, ends: list[TransferEnd], outcome: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        answers = [TransferEnded(question_id=1, done=False, why=why) for why in ends]
+        monkeypatch.setattr(Moving, "ask", Mock(side_effect=answers))
+        with pytest.raises(TransferFailed) as failure:
+            Moving(0).move_leader(3)
+        assert failure.value.outcome == outcome
+
 
 class TestRejections:
     @pytest.mark.parametrize(

@@ -193,14 +193,30 @@ class TestGivingUp:
         assert some(peer.wait(SETTINGS.election_timeout_ms_min - 1).beat(), SendRequest)
         assert some(peer.propose(), ProposalRejected)
         effects = peer.wait(1).beat()
-        assert (ended(effects).done, ended(effects).why) == (False, TransferEnd.GIVEN_UP)
+        assert (ended(effects).done, ended(effects).why) == (False, TransferEnd.UNCONFIRMED)
         assert some(peer.propose(), ProposalAppended)
 
     def test_any_event_after_the_timeout_ends_the_transfer(self) -> None:
         peer = steady_state_leader(log=LOG)
         transfer(peer, directory(2))
         peer.wait(SETTINGS.election_timeout_ms_min)
-        assert ended(peer.accepted(1)).why is TransferEnd.GIVEN_UP
+        assert ended(peer.accepted(1)).why is TransferEnd.UNCONFIRMED
+
+    def test_only_a_target_that_was_never_told_to_campaign_is_given_up(self) -> None:
+        peer = steady_state_leader(log=LOG)
+        peer.propose()
+        transfer(peer, directory(2))
+        assert ended(peer.wait(SETTINGS.election_timeout_ms_min).beat()).why is TransferEnd.GIVEN_UP
+        assert not timeout_nows(peer.accepted(2))
+
+    def test_the_election_gets_a_timeout_of_its_own_which_no_repeat_extends(self) -> None:
+        peer, nearly_ms = steady_state_leader(log=LOG), SETTINGS.election_timeout_ms_min - 1
+        peer.propose()
+        transfer(peer, directory(2))
+        assert timeout_nows(peer.wait(nearly_ms).accepted(2))
+        peer.fail(peer.newest(2))
+        assert timeout_nows(peer.wait(nearly_ms).beat())
+        assert ended(peer.wait(1).accepted(1)).why is TransferEnd.UNCONFIRMED
 
     def test_stepping_down_for_another_reason_fails_the_transfer(self) -> None:
         peer = steady_state_leader(log=LOG)
