@@ -13,7 +13,7 @@ what a peer knows   log, configuration, progress, state
 the entry point     step: which rule an event goes to
 what rules share    persistence (writes, and what waits for them), roles (Raft §5.1)
 Raft                election (§5.2), replication and following (§5.3, §5.4), snapshotting (§7)
-the dissertation    reads (§6.4), membership (§4), transfer (§3.10)
+the dissertation    reads (§6.4), membership and promotion (§4), transfer (§3.10)
 our additions       incarnations (process restarts), log_time (time that the group agrees on), free_space (full disks),
                     read_lease (reads that trust clocks, on request), standby and latency (thrifty replication),
                     loss (sending more while calls are lost)

@@ -55,8 +55,7 @@ leader has heard from no voter yet, and rejects until enough have answered. That
 while another voter is dead: leadership moves first, and the successor is asked at once.
 
 Promotion. A voter that lacks half the log stops the group the moment another one is lost: the majority then needs it,
-and it cannot follow. So the leader promotes a member only if it confirmed that it is within `promotion_lag_max` entries
-of the commit index, and answered within the shortest election timeout. A guess is no confirmation.
+and it cannot follow. So the leader promotes a member only once it has caught up (promotion.py).
 
 The leader's own removal (§4.2.2). The leader stays until the entry is committed, because the others may need it to
 replicate the entry. It does not count itself, as the new configuration excludes it. It then broadcasts the commit index
@@ -86,6 +85,7 @@ from raft_actors.core.events import (
     RemoveSlot,
 )
 from raft_actors.core.progress import Progress
+from raft_actors.core.promotion import is_promotable
 from raft_actors.core.replication import append_as_leader, broadcast, send_appends_to_all
 from raft_actors.core.roles import become_follower
 from raft_actors.core.state import Leading, State
@@ -192,7 +192,7 @@ def _validate_change(state: State, leading: Leading, request: ChangeRequested) -
     if isinstance(following, ChangeRejection):
         return following
     match request.change:  # the configuration is committed, so the leader is a voter and never promotes itself
-        case Promote(directory_id=directory_id) if _lags(state, leading.progress[directory_id], request.now_ms):
+        case Promote(directory_id=learner) if not is_promotable(state, leading.progress[learner], request.now_ms):
             return ChangeRejection.LAGS
         case RemoveMember():
             return _why_it_stalls(state, leading, following, request.now_ms) or following
@@ -200,26 +200,15 @@ def _validate_change(state: State, leading: Leading, request: ChangeRequested) -
             return following
 
 
-def _lags(state: State, progress: Progress, now_ms: int) -> bool:
-    """Whether the member lags. A probed member's position is unconfirmed: it may be new, or restarted."""
-    far = progress.match_index + state.settings.promotion_lag_max < state.commit_index
-    return far or progress.probing or _is_silent(state, progress, now_ms)
-
-
 def _why_it_stalls(state: State, leading: Leading, following: Configuration, now_ms: int) -> ChangeRejection | None:
     """Returns a rejection if too few of the remaining voters answer to commit the removal, else None."""
     voters = following.voters()
     others = [leading.progress[voter.directory_id] for voter in voters if voter.directory_id != state.directory_id]
     needed = majority(len(voters)) - (len(voters) - len(others))
-    present = [progress for progress in others if not _is_silent(state, progress, now_ms)]
+    present = [progress for progress in others if not progress.is_silent(state.settings, now_ms)]
     if sum(progress.has_answered for progress in present) >= needed:
         return None
     return ChangeRejection.NOT_HEARD_YET if len(present) >= needed else ChangeRejection.WOULD_STALL
-
-
-def _is_silent(state: State, progress: Progress, now_ms: int) -> bool:
-    """Whether the member has not answered for the minimum election timeout."""
-    return now_ms - progress.last_answer_ms >= state.settings.election_timeout_ms_min
 
 
 def _keep_progress(state: State, leading: Leading, now_ms: int) -> None:

@@ -116,8 +116,8 @@ class CoreSettings:
     standby_delay_ms: int = 0
     uncommitted_bytes_max: int = 64 * 1024 * 1024
     reads_waiting_max: int = 10_000
-    promotion_lag_max: int = 512
-    """Entries that a learner may be behind the commit index when it is made a voter: about one AppendEntries."""
+    promotion_lag_bytes: int = 256 * 1024
+    """Committed bytes that a learner may lack when it is made a voter, unless it cannot get closer (promotion.py)."""
     pre_vote: bool = True
     check_quorum: bool = True
     """Only a simulation switches these two rules off, to show what they are for (election.py)."""

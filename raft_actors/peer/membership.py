@@ -21,6 +21,7 @@ from typing import Final, Protocol
 
 from raft_actors.core.entries import Configuration, Member, Move
 from raft_actors.core.events import AddMember, BeginMove, ChangeRequested, Question, RemoveSlot
+from raft_actors.core.promotion import is_promotable
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.errors import ConfigError
@@ -44,6 +45,8 @@ class MemberView:
     """Time since the member last answered, counted from the leader's election at the earliest; None if empty."""
     has_answered: bool
     """Whether the member has answered this leader since the election."""
+    is_promotable: bool = False
+    """Whether the member is a learner that the leader would promote now."""
 
     @property
     def is_down(self) -> bool:
@@ -95,6 +98,7 @@ def membership_of(state: State, now_ms: int, *, in_doubt: bool = False) -> Membe
     members = []
     for member in configurations.in_force.members:
         lag, silent_ms, has_answered = (None, None, False) if member.is_empty else progress_of(member.directory_id)
+        progress = leading.progress.get(member.directory_id)
         members.append(
             MemberView(
                 member_id=member.member_id,
@@ -103,6 +107,7 @@ def membership_of(state: State, now_ms: int, *, in_doubt: bool = False) -> Membe
                 lag=lag,
                 silent_ms=silent_ms,
                 has_answered=has_answered,
+                is_promotable=not member.voter and progress is not None and is_promotable(state, progress, now_ms),
             )
         )
     return Membership(

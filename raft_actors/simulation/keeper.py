@@ -66,8 +66,7 @@ class SimulatedKeeper:
             return
         world, self._acted_check = self._world, self._check_count + 1
         view = self._liveness.across_leaders(view, world.timeline.now_us // 1000)
-        lag_max = world.config.core().promotion_lag_max
-        steps = plan.next_steps(view, seen, promotion_lag_max=lag_max, lost_before=self._lost)
+        steps = plan.next_steps(view, seen, lost_before=self._lost)
         self._lost = plan.lost_learners(view)
         for step in steps:
             if isinstance(step, plan.Fill):

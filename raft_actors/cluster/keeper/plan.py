@@ -71,7 +71,7 @@ presumably gone."""
 NEWCOMER_S_MAX: Final = 60.0
 """Seconds that a new actor may take to answer. Ray must first schedule and start the actor."""
 ANSWERING_MS_MAX: Final = 1000
-"""A member that has been silent for longer counts as not answering. The leader would not promote it."""
+"""A member that has been silent for longer counts as not answering."""
 
 
 class Undecided(RuntimeError):
@@ -421,7 +421,6 @@ def next_steps(
     view: Membership,
     seen: Mapping[MemberId, Seen],
     *,
-    promotion_lag_max: int,
     lost_before: Collection[DirectoryId] = (),
     unready: Collection[MemberId] = (),
 ) -> list[Step]:
@@ -445,7 +444,7 @@ def next_steps(
                 changes.append(step)
             elif step is not None:
                 steps.append(step)
-        elif _has_caught_up(member, promotion_lag_max) and member.member_id not in unready:
+        elif member.is_promotable and member.member_id not in unready:
             changes.append(Promote(directory_id=member.directory_id))
     changes += [
         RemoveMember(directory_id=directory_id, keep_slot=True)
@@ -453,12 +452,6 @@ def next_steps(
         if directory_id in lost_before
     ]
     return steps + changes[:1]
-
-
-def _has_caught_up(member: MemberView, promotion_lag_max: int) -> bool:
-    if member.voter or member.lag is None or member.silent_ms is None:
-        return False
-    return member.lag <= promotion_lag_max and member.silent_ms < ANSWERING_MS_MAX
 
 
 def _for_empty_slot(member_id: MemberId, seen: Seen | None) -> AddMember | Fill | End | None:

@@ -187,7 +187,6 @@ class Reconciler:
         }
         # A member that still runs on a draining node has only seconds left, so the next check must follow at once.
         is_urgent = any(site.is_draining and descriptions.get(member_id) for member_id, site in sites.items())
-        lag_max = options.config.core().promotion_lag_max
         self._known_indexes = {each["configuration_index"] or 0 for each in descriptions.values() if each is not None}
         # One change follows the other at once, because a check takes seconds while a new member starts.
         for _ in range(CHANGES_MAX):
@@ -210,9 +209,7 @@ class Reconciler:
             for member_id in decision.recalled:
                 if seen[member_id].state is not PeerState.UNINITIALISED:  # otherwise it has just started after all
                     seen[member_id] = replace(seen[member_id], in_the_way=True)
-            steps = plan.next_steps(
-                view, seen, promotion_lag_max=lag_max, lost_before=self._lost, unready=decision.unready
-            )
+            steps = plan.next_steps(view, seen, lost_before=self._lost, unready=decision.unready)
             if not self._change_next(decision, steps, view):
                 break
         assert view is not None, "the loop runs at least once"

@@ -53,7 +53,7 @@ def options_of(size: int, config: RaftConfig, rng: random.Random) -> Options:
         admin_every_us=SECOND_US,
         admin_every_events=1,
         strangers=True,
-        promotion_lag_max=512,
+        promotion_lag_bytes=256 * 1024,
         compare_every=1024,
         clients=0,
         files=rng.random() < 0.3,

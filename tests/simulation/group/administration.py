@@ -11,12 +11,23 @@ from typing import Any
 
 from raft_actors.core.effects import Answer, ChangeRejected, ChangeStarted, TransferEnded
 from raft_actors.core.events import Change, ChangeRequested, Promote, TransferRequested
+from raft_actors.core.promotion import allowance_bytes
+from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, LogIndex
 from raft_actors.peer.snapshots import SaveAnswer
 from raft_actors.simulation.member.peer import PeerProcess
 from tests.simulation.group.checks import Violation
 
 RULE = "answered is what was asked"
+
+
+def _needed(state: State, learner: DirectoryId) -> int:
+    """Returns the index that this leader's learner must hold to be promoted."""
+    assert state.leading is not None, "only a leader promotes"
+    index, left_bytes = state.commit_index, allowance_bytes(state, state.leading.progress[learner])
+    while index > state.log.base.index and (left_bytes := left_bytes - state.log.entry_at(index).size_bytes) >= 0:
+        index = LogIndex(index - 1)
+    return index
 
 
 class AdministeredPeer(PeerProcess):
@@ -42,8 +53,7 @@ class AdministeredPeer(PeerProcess):
             if answer.index != (in_force := state.configurations.in_force_index):
                 raise Violation(RULE, f"{change} stands at {answer.index}, {in_force} is in force")
             if isinstance(change, Promote):
-                index = state.commit_index - state.settings.promotion_lag_max
-                self.world.checks.promoted(change.directory_id, state.current_term, index)
+                self.world.checks.promoted(change.directory_id, state.current_term, _needed(state, change.directory_id))
 
         if self.ask(partial(ChangeRequested, made_for=made_for, change=change), check) in self.questions:
             raise Violation(RULE, f"{change} was not answered")

@@ -100,7 +100,7 @@ class Administrator:
         if view is None or leader.engine.state.configurations.in_force != self._world.checks.newest_configuration:
             return None
         view = self._liveness.across_leaders(view, self._world.timeline.now_us // 1000)
-        steps = next_steps(view, seen, promotion_lag_max=self._options.promotion_lag_max, lost_before=self._lost_before)
+        steps = next_steps(view, seen, lost_before=self._lost_before)
         silent = [
             member.directory_id for member in lost_voters(view, REPLACE_AFTER_S) if member.directory_id is not None
         ]

@@ -86,7 +86,7 @@ class Options:
     """The same, in events; what comes first counts."""
     strangers: bool
     """Whether a wiped directory gets the genesis at once, and follows without counting, or waits for an invitation."""
-    promotion_lag_max: int
+    promotion_lag_bytes: int
     compare_every: int
     """Entries between two at which members compare their state hashes."""
     clients: int
@@ -227,7 +227,7 @@ def draw(rng: random.Random) -> Options:
         admin_every_us=rng.choice((50_000, 300_000, 1_000_000)),
         admin_every_events=rng.choice((5, 15, 40)),
         strangers=not administered or rng.random() < 0.3,
-        promotion_lag_max=rng.choice((0, 1, 3, 512)),
+        promotion_lag_bytes=rng.choice((1, 100, 300, 256 * 1024)),
         compare_every=rng.choice((2, 4, 16, 64, 1024)),
         clients=rng.choice((1, 2, 2, 3, 4)),
         files=files,

@@ -285,7 +285,7 @@ class Simulation(World):
         raise Violation("no member fails", f"member {member.name}: {why}")
 
     def core_settings(self) -> CoreSettings:
-        return replace(self.options.config.core(), promotion_lag_max=self.options.promotion_lag_max)
+        return replace(self.options.config.core(), promotion_lag_bytes=self.options.promotion_lag_bytes)
 
     def config_of(self, number: MemberId) -> RaftConfig:
         """Returns the member's config, which may differ from the group's in the snapshot threshold."""

@@ -26,7 +26,6 @@ from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerState
 from tests.support.storage.disks import directory_id
 
-LAG_MAX = 100
 OLD, NEW = directory_id(2), directory_id(2, 1)
 
 
@@ -42,7 +41,7 @@ def voter(number: int, *, silent_ms: int = 0) -> MemberView:
 
 
 def learner(number: int, *, lag: int = 0, silent_ms: int = 0) -> MemberView:
-    return replace(voter(number, silent_ms=silent_ms), voter=False, lag=lag)
+    return replace(voter(number, silent_ms=silent_ms), voter=False, lag=lag, is_promotable=not lag and not silent_ms)
 
 
 def empty(number: int) -> MemberView:
@@ -78,7 +77,7 @@ def steps(membership: Membership, **seen: Seen) -> list[Step]:
     for member in membership.members:
         if member.directory_id is not None:
             actors.setdefault(member.member_id, says(PeerState.RUNNING, member.directory_id))
-    return next_steps(membership, actors, promotion_lag_max=LAG_MAX, lost_before=lost_learners(membership))
+    return next_steps(membership, actors, lost_before=lost_learners(membership))
 
 
 THREE = view(voter(0), voter(1), voter(2))
@@ -133,11 +132,11 @@ class TestAnEmptySlot:
 
 class TestALearner:
     def test_votes_once_it_has_caught_up(self) -> None:
-        assert steps(view(voter(0), voter(1), learner(2, lag=LAG_MAX))) == [Promote(directory_id=directory_id(2))]
+        assert steps(view(voter(0), voter(1), learner(2))) == [Promote(directory_id=directory_id(2))]
 
-    def test_a_lagging_or_silent_learner_is_not_promoted(self) -> None:
-        assert steps(view(voter(0), voter(1), learner(2, lag=LAG_MAX + 1))) == []
-        assert steps(view(voter(0), voter(1), learner(2, lag=0, silent_ms=1000))) == [], "the leader would reject"
+    def test_the_leader_decides_whether_it_has_caught_up(self) -> None:
+        assert steps(view(voter(0), voter(1), replace(learner(2), is_promotable=False))) == []
+        assert steps(view(voter(0), voter(1), replace(learner(2), lag=10_000))) != []
 
     def test_a_lost_learner_is_always_removed(self) -> None:
         """It has no vote to lose, and nobody else would ever come to its place."""

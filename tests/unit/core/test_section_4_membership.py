@@ -19,14 +19,17 @@ from raft_actors.core.effects import (
     Persist,
     RoleChanged,
 )
-from raft_actors.core.entries import Configuration, Member, Noop
+from raft_actors.core.entries import ENTRY_OVERHEAD_BYTES, Configuration, Member, Noop
 from raft_actors.core.events import Change
 from raft_actors.core.messages import AppendEntries, RequestVoteReply
-from raft_actors.core.types import GENESIS_ID, EntryId, Role
+from raft_actors.core.promotion import ROUND_MS_MAX, is_promotable
+from raft_actors.core.snapshotting import snapshot_of as snapshot_of_log
+from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, Role
 from tests.support.core.builders import (
     SETTINGS,
     Peer,
     append,
+    append_reply,
     candidate,
     configuration,
     directory,
@@ -42,6 +45,9 @@ from tests.support.core.builders import (
 from tests.support.core.several import add, change, ended, promote, rejected, remove, started, transfer
 
 pytestmark = pytest.mark.quick
+
+
+LAG_BYTES = SETTINGS.promotion_lag_bytes
 
 
 def ready_leader(size: int = 3, learners: tuple[int, ...] = ()) -> Peer:
@@ -322,36 +328,69 @@ class TestProgress:
 class TestPromotion:
     """A voter that cannot follow stops the group when the next one is lost."""
 
-    def lagging(self, *, lag: int) -> Peer:
-        """Learner 3 confirmed entry 2, and is `lag` committed entries behind."""
-        peer = ready_leader(3, (3,))
-        for _ in range(lag):
-            peer.propose()
+    def commit(self, peer: Peer, size_bytes: int) -> LogIndex:
+        """Commits one entry of this size without learner 3, and returns its index."""
+        peer.propose(bytes(size_bytes - ENTRY_OVERHEAD_BYTES))
         peer.sync()
-        for request in peer.sent:
-            if request.envelope.to == 1 and isinstance(request.envelope.message, AppendEntries):
-                peer.accepted(1, request)
-        while peer.state.commit_index < peer.state.log.last.index:
-            peer.accepted(1)
-        return peer
+        peer.accepted(1)
+        assert peer.state.commit_index == peer.state.log.last.index
+        return peer.state.commit_index
 
-    @pytest.mark.long
+    def acknowledge(self, peer: Peer, index: LogIndex) -> None:
+        request = append(peer.state.current_term, peer.state.log.entry_id_at(index))
+        peer.answer(append_reply(request, success=True), 3)
+
+    def is_promotable(self, peer: Peer) -> bool:
+        return is_promotable(peer.state, peer.state.leading.progress[directory(3)], peer.now_ms)
+
     def test_a_learner_within_the_lag_limit_is_promoted(self) -> None:
-        peer = self.lagging(lag=SETTINGS.promotion_lag_max)
+        peer = ready_leader(3, (3,))
+        self.commit(peer, LAG_BYTES)
         started(change(peer, promote(3)))
         assert in_force(peer) == configuration((0, 1, 2, 3))
 
-    def test_a_learner_beyond_the_lag_limit_is_rejected(self) -> None:
-        peer = self.lagging(lag=SETTINGS.promotion_lag_max + 1)
+    def test_a_learner_that_lacks_one_larger_entry_is_rejected(self) -> None:
+        peer = ready_leader(3, (3,))
+        self.commit(peer, LAG_BYTES + 1)
         assert rejected(change(peer, promote(3))).reason is ChangeRejection.LAGS
 
-    @pytest.mark.long
     def test_uncommitted_entries_do_not_count(self) -> None:
         """They are bounded in bytes, and a group under load has always some."""
         peer = ready_leader(3, (3,))
-        for _ in range(SETTINGS.promotion_lag_max + 10):
-            peer.propose()
+        peer.propose(bytes(2 * LAG_BYTES))
         started(change(peer, promote(3)))
+
+    def test_a_learner_that_lacks_compacted_entries_is_rejected(self) -> None:
+        peer = ready_leader(3, (3,))
+        for _ in range(2):
+            index = self.commit(peer, 100)
+            peer.stored(snapshot_of_log(peer.state, peer.state.log.entry_id_at(index)))
+        peer.answer(append_reply(append(peer.state.current_term), success=True), 3)
+        assert not self.is_promotable(peer)
+        self.acknowledge(peer, peer.state.log.base.index)
+        assert self.is_promotable(peer)
+
+    @pytest.mark.parametrize(
+        ("sizes", "round_ms", "is_promoted"),
+        [
+            pytest.param([3, 3, 3], 0, False, id="too few rounds"),
+            pytest.param([3] * 5, ROUND_MS_MAX, True, id="steady"),
+            pytest.param([3] * 5, ROUND_MS_MAX + 1, False, id="steady, but slow"),
+            pytest.param([9, 8, 7, 6, 5, 4], 0, False, id="gaining"),
+            pytest.param([9] * 5 + [8], 0, False, id="gaining again"),
+            pytest.param([1, 2, 4, 8, 16, 32], 0, False, id="falling behind"),
+            pytest.param([1] * 5 + [5], 0, False, id="one burst"),
+        ],
+    )
+    def test_a_larger_lag_is_accepted_only_if_it_stays(
+        self, sizes: list[int], round_ms: int, is_promoted: bool
+    ) -> None:
+        """The learner acknowledges each entry only after the next is committed. `sizes` are multiples of the limit."""
+        peer = ready_leader(3, (3,))
+        for size in sizes:
+            index = self.commit(peer.wait(round_ms), size * LAG_BYTES)
+            self.acknowledge(peer, LogIndex(index - 1))
+        assert self.is_promotable(peer) is is_promoted
 
     def test_a_learner_that_has_been_silent_is_rejected(self) -> None:
         peer = ready_leader(3, (3,))

@@ -23,7 +23,7 @@ from raft_actors.core.effects import (
 from raft_actors.core.entries import ENTRY_OVERHEAD_BYTES, Command, Noop
 from raft_actors.core.messages import AppendEntries
 from raft_actors.core.progress import Progress
-from raft_actors.core.replication import URGENT_BYTES_MAX
+from raft_actors.core.replication import PROBE_BYTES_MAX, URGENT_BYTES_MAX
 from raft_actors.core.types import GENESIS_ID, EntryId
 from tests.support.core.builders import (
     SETTINGS,
@@ -138,6 +138,29 @@ class TestCaps:
         while progress_of(peer, 1).match_index < 6:
             peer.accepted(1, next(sent for sent in peer.sent if sent.rpc_id in progress_of(peer, 1).appends))
         assert peer.state.commit_index == 6
+
+    @pytest.mark.parametrize(("size_bytes", "probed"), [(PROBE_BYTES_MAX // 3, 2), (PROBE_BYTES_MAX, 0)])
+    def test_a_probe_is_small_and_the_rest_follows_its_answer(self, size_bytes: int, probed: int) -> None:
+        peer = steady_state_leader()
+        peer.propose(bytes(size_bytes))
+        lost = peer.newest(1)
+        for _ in range(4):
+            peer.propose(bytes(size_bytes))
+        peer.fail(lost)
+        assert len(requests(peer.beat(), AppendEntries)[1].entries) == probed
+        assert len(requests(peer.accepted(1), AppendEntries)[1].entries) == 5 - probed
+
+    def test_probing_lasts_until_the_slow_appends_have_arrived(self) -> None:
+        peer, slow = steady_state_leader(), []
+        for _ in range(3):
+            peer.propose()
+            slow.append(peer.newest(1))
+        peer.fail(slow[0])
+        is_probing = []
+        for request in slow:
+            peer.accepted(1, request)
+            is_probing.append(progress_of(peer, 1).probing)
+        assert is_probing == [True, True, False]
 
 
 class TestPacing:

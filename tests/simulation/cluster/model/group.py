@@ -204,6 +204,7 @@ class Group:
             lag=None if directory is None else lag,
             silent_ms=None if directory is None else int(1000 * self._silent_s(member.directory_id)),
             has_answered=has_answered,
+            is_promotable=not member.voter and is_known and self._answers(member.directory_id),
         )
 
     # -- what the members do by themselves ----------------------------------------------------------------------------
