@@ -118,7 +118,7 @@ def wait_for_successor(leader: GroupLeader, view: Membership, to: int | None, de
     """Returns the directory of the voter `to`, or else of the best voter but the leader, once that voter is ready.
 
     Returns None if there is no such voter. Raises `TransferFailed` at the deadline, and at once if all candidates are
-    down: the leader would stop all writes while it tries.
+    down.
     """
     leader_id, commit_index = view.leader, view.commit_index
     readiness = leader.readiness()

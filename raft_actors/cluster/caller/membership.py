@@ -366,12 +366,14 @@ class Members:
                 answered. If the error's `outcome` is "unknown", leadership may still move.
         """
         deadline = self._leader.deadline(timeout_s)
+        first_leader: int | None = None
         may_move = False  # whether a member may have been told to campaign, and no later leader has been seen since
         while True:
             with outcome_unknown_if(may_move):
                 view = self._leader.view(deadline)
-                if to is not None and view.leader == to:
-                    return to
+                first_leader = view.leader if first_leader is None else first_leader
+                if view.leader == to or (to is None and view.leader != first_leader):
+                    return int(view.leader)
                 if to is not None and not self._leader.find_member(to, deadline).voter:
                     raise TransferFailed(f"member {to} does not vote, so it cannot become the leader: promote it first")
                 successor = wait_for_successor(self._leader, view, to, deadline)
@@ -382,7 +384,7 @@ class Members:
             may_move = may_move or why in (None, TransferEnd.UNCONFIRMED, TransferEnd.STEPPED_DOWN)
             if why is TransferEnd.MOVED:
                 leader, may_move = int(self._leader.next_leader(view, deadline)), False
-                if leader != view.leader and to in (None, leader):
+                if leader == to or (to is None and leader != first_leader):
                     return leader
                 if deadline.has_passed:  # otherwise try again: another member was elected first, or right afterwards
                     wanted = "another member" if to is None else f"member {to}"

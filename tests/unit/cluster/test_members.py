@@ -281,6 +281,11 @@ class TestLeaderTransfer:
             Moving(0, 2).move_leader(3, timeout_s=0.01)
         assert rejection.value.outcome == "not_done"
 
+    def test_a_leader_that_steps_down_meanwhile_is_not_brought_back(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        group, ask = Moving(0, 1, 0), Moving.ask
+        monkeypatch.setattr(Moving, "ask", lambda *args: replace(ask(*args), done=False, why=TransferEnd.STEPPED_DOWN))
+        assert (group.move_leader(), group.transfers) == (1, 1)
+
     def test_a_leader_that_is_elected_again_is_no_successor(self) -> None:
         group = Moving(0, 0, 2)
         assert (group.move_leader(), group.transfers) == (2, 2)

@@ -177,6 +177,16 @@ class TestRejectedTransfers:
         assert group.campaign(0, 1)
         assert ended(transfer(group[0], directory(2))).why is TransferEnd.NO_SUCH_VOTER
 
+    def test_a_silent_voter_is_no_target_and_holds_up_no_proposal(self) -> None:
+        peer = steady_state_leader(log=LOG)
+        peer.wait(SETTINGS.election_timeout_ms_min).beat()
+        assert ended(transfer(peer, None)).why is TransferEnd.TARGET_SILENT
+        peer.accepted(1)
+        assert ended(transfer(peer, directory(2))).why is TransferEnd.TARGET_SILENT
+        assert some(peer.propose(), ProposalAppended)
+        transfer(peer, None)
+        assert peer.state.leading.transfer.to == directory(1)
+
     def test_a_second_transfer_is_rejected_during_the_first(self) -> None:
         peer = steady_state_leader(log=LOG)
         transfer(peer, directory(2))

@@ -53,6 +53,23 @@ def test_leadership_never_moves_after_not_done(has_load: bool, outcome: str, mov
         assert (failure.value.outcome, sim.faults.pick("leader") == target) == (outcome, moves)
 
 
+def test_no_write_waits_for_a_member_that_was_cut_off_a_second_ago() -> None:
+    """`list` does not show it as down yet, and its server answers the caller."""
+    with simulate(seed=1) as sim:
+        sim.connect().put("a", 1)
+        sim.sleep(1)
+        sim.faults.isolate(follower := sim.faults.pick("follower"))
+        sim.sleep(1)
+        moving = sim.task(sim.membership.move_leader, follower)
+        sim.sleep(0.05)
+        took_s = keep_writing(sim)
+        with pytest.raises(MembershipError) as failure:
+            sim.gather(moving)
+        sim.sleep(1)
+        assert failure.value.outcome == "not_done"
+        assert max(took_s) < 0.2
+
+
 @pytest.mark.parametrize(("fault", "since_s"), [("kill", 3), ("kill", 0.1), ("isolate", 3)])
 def test_a_member_that_is_down_is_rejected_and_no_write_waits(fault: str, since_s: float) -> None:
     with simulate(seed=1) as sim:
