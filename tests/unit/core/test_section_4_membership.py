@@ -365,7 +365,7 @@ class TestPromotion:
         for _ in range(2):
             index = self.commit(peer, 100)
             peer.stored(snapshot_of_log(peer.state, peer.state.log.entry_id_at(index)))
-        peer.answer(append_reply(append(peer.state.current_term), success=True), 3)
+        peer.answer(append_reply(append(2, EntryId(2, 2)), success=True), 3)
         assert not self.is_promotable(peer)
         self.acknowledge(peer, peer.state.log.base.index)
         assert self.is_promotable(peer)

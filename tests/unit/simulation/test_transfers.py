@@ -60,14 +60,12 @@ def test_no_write_waits_for_a_member_that_was_cut_off_a_second_ago() -> None:
         sim.sleep(1)
         sim.faults.isolate(follower := sim.faults.pick("follower"))
         sim.sleep(1)
-        moving = sim.task(sim.membership.move_leader, follower)
-        sim.sleep(0.05)
-        took_s = keep_writing(sim)
-        with pytest.raises(MembershipError) as failure:
-            sim.gather(moving)
-        sim.sleep(1)
+        began_s = sim.now_s
+        with pytest.raises(MembershipError, match="target_silent") as failure:
+            sim.membership.move_leader(follower)
+        sim.connect().put("a", 2)
         assert failure.value.outcome == "not_done"
-        assert max(took_s) < 0.2
+        assert sim.now_s - began_s < 0.2
 
 
 @pytest.mark.parametrize(("fault", "since_s"), [("kill", 3), ("kill", 0.1), ("isolate", 3)])
