@@ -38,6 +38,9 @@ WITHOUT_A_QUORUM = {
     f"change rejected: {ChangeRejection.WOULD_STALL.value}",
     f"change rejected: {ChangeRejection.NOT_HEARD_YET.value}",
     f"transfer {TransferEnd.STEPPED_DOWN.value}",
+    f"transfer {TransferEnd.TARGET_SILENT.value}",
+    f"transfer {TransferEnd.GIVEN_UP.value}",
+    f"transfer {TransferEnd.UNCONFIRMED.value}",
 }
 """The answers that need a leader to lose touch with its voters."""
 

@@ -30,6 +30,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> analysis.Run:
         sim.membership.replace(1)
         sim.membership.add()
         sim.sleep(1)
+        sim.membership.move_leader(2)
         sim.membership.remove(0)
         sim.sleep(1)
         sim.faults.kill(3)
