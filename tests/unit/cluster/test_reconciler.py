@@ -128,11 +128,12 @@ class FakeGroup:
             case AddMember(member=member):
                 self.joined.add(member.directory_id)
                 self.member_views[member.member_id] = replace(
-                    self.voter(member.member_id, member.directory_id), voter=False
+                    self.voter(member.member_id, member.directory_id), voter=False, is_promotable=True
                 )
             case Promote(directory_id=directory):
                 self.member_views = [
-                    replace(each, voter=True) if each.directory_id == directory else each for each in self.member_views
+                    replace(each, voter=True, is_promotable=False) if each.directory_id == directory else each
+                    for each in self.member_views
                 ]
             case Annotate(annotations=annotations):
                 self.annotations = annotations

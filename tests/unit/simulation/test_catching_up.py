@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raft_actors import Durations, RaftConfig, Simulation, simulate
-from tests.unit.simulation.test_transfers import keep_writing
+from tests.support.simulation.writers import keep_writing
 
 pytestmark = pytest.mark.long
 

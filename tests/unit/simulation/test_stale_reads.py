@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raft_actors import Durations, RaftConfig, Simulation, kv, simulate
-from tests.unit.simulation.test_client_calls import Tally
+from tests.support.cluster.world import Tally
 
 NOT_CAUGHT_UP = "has not caught up with a leader since its start"
 READS: list[Callable[[kv.Client], object]] = [
@@ -50,7 +50,7 @@ def test_a_users_state_machine_follows_the_same_rule() -> None:
         group = sim.connect()
         group.submit(b"5")
         lose_the_majority(sim)
-        assert group.query(b"", consistency="stale") == b"5"
+        assert group.query(b"", consistency="stale") == b'{"5": 1}'
         sim.faults.kill(2)
         sim.sleep(5)
         with pytest.raises(kv.OperationError, match=NOT_CAUGHT_UP):
