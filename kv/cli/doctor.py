@@ -44,6 +44,7 @@ from raft_actors.cluster.caller.status import (
     unreached_leader,
 )
 from raft_actors.cluster.keeper.metrics import MetricsExport
+from raft_actors.cluster.members.placement import quarantines_in_words
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey_from_job
 from raft_actors.cluster.recording.open_run import recording_problem
 from raft_actors.cluster.settings.annotations import REPAIRS_STOPPED
@@ -144,6 +145,7 @@ def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
     _examine_plugins(found, added, step_s)
     reports = survey_from_job(live_nodes(), found.data_dir, group, SURVEY_SHARE * limit.left_s)
     _examine_nodes(found, reports, limit.left_s)
+    found.risks.extend(dict.fromkeys(filter(None, map(quarantines_in_words, reports))))
     found.data = [
         {
             "member": int(each.member_id),

@@ -111,7 +111,7 @@ def replace(common: Common, member_id: int, node: str | None) -> None:
     """Replace a member whose disk, data or node was lost.
 
     Member ID gets a new, empty data directory and receives the store's data from the leader. If its old directory still
-    exists, that directory is quarantined (renamed to ID.aside). The command returns when the member votes again.
+    exists, that directory is quarantined (renamed to ID.aside-*). The command returns when the member votes again.
 
     Without --timeout, the command gives up only after 300 seconds without progress.
 

@@ -12,7 +12,7 @@ These processes share the rest:
     recording/  the directory of a recorded run
     settings/   the options of a start, and the settings that a group stores
     shipping/   brings the packages to the nodes that lack them
-    *.py        the nodes, and the deadline and phases of a long call
+    *.py        the nodes, a store's history, and the deadline and phases of a long call
 
 recorder.py cannot move into a folder: Ray imports it to look up a running recorder, even one of an earlier release.
 """

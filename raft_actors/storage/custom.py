@@ -52,6 +52,7 @@ from raft_actors.errors import (
     StorageError,
     StorageFailed,
 )
+from raft_actors.protocol.entries import encode_genesis
 from raft_actors.storage.directory import PERSISTER, named_os_errors, read_identity, read_text, write_text
 from raft_actors.storage.files import DIRECTORY_MODE, Files, closed_after
 from raft_actors.storage.interface import DiskUsage, Recovered, SnapshotSink, SnapshotSource, Storage
@@ -70,6 +71,8 @@ LOG: Final = logging.getLogger("raft_actors.storage")
 
 LAST_ERROR: Final = "PERSISTER_ERROR"
 """The file with the persister's latest error, for the next process: a failed write ends this one."""
+GENESIS_COPY: Final = "PERSISTER_GENESIS"
+"""The file with the genesis in hexadecimal, which tells other processes whose data the folder holds (summary.py)."""
 ERROR_SHOWN_S: Final = 300.0
 """Seconds for which the status shows an error of the persister."""
 
@@ -310,16 +313,18 @@ class LabelledStorage:
             file_storage_id = self._file_storage_id()
             if file_storage_id == directory_id or not self._lock_folder():  # a wrapped file storage needs no label
                 return
-            if (old := read_label(path)) == new:
-                return
-            if file_storage_id is not None or (old is not None and old.settings is not None):
+            old = read_label(path)
+            if old != new and (file_storage_id is not None or (old is not None and old.settings is not None)):
                 raise StorageError(
                     f"data directory {path} has data that your storage did not find: shut the store down, and start it "
                     "with the storage that wrote the data; if this member's data is lost, replace the member",
                     path=path,
                 )
-            sync_ancestors(Files(), path)
-            write_text(Files(), path, PERSISTER, json.dumps(new._asdict()))
+            if old != new:
+                sync_ancestors(Files(), path)
+                write_text(Files(), path, PERSISTER, json.dumps(new._asdict()))
+            if genesis is not None and read_text(Files(), path, GENESIS_COPY) is None:
+                write_text(Files(), path, GENESIS_COPY, encode_genesis(genesis).hex())
 
     def _file_storage_id(self) -> DirectoryId | None:
         """An IDENTITY that cannot be read may be a file of the persister: RocksDB has one of that name."""

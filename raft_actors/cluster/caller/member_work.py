@@ -109,4 +109,7 @@ class MemberWork:
         applied_index = status.get("applied_index", 0)
         if 0 < applied_index < log_end <= status.get("commit_index", 0):
             sentences.append(f"member {member_id} has applied {applied_index} of {log_end} log entries")
+        # A caller that waits for this one member must learn that its disk is too full to take the state.
+        if self._only is not None and (obstacle := status.get("warning") or status.get("snapshot_error")):
+            sentences.append(obstacle)
         return sentences

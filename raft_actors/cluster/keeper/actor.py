@@ -86,7 +86,7 @@ class Keeper(Supervisor):
         if state.configuration is not None:
             public["members"] = len(state.configuration.slots())
             public["origin"] = origin_in(state.configuration)
-        public["settings"] = None if state.settings is None else state.settings.hex()
+        public["settings"] = None if state.genesis is None else state.genesis.settings.hex()
         public["likely_leader"] = self._context.reconciler.leader
         public["keeper_niceness"] = niceness()
         # True means that nobody should wait for the recorder any longer: it exists, or is no longer expected.

@@ -160,6 +160,8 @@ class Review(NamedTuple):
     """The survey, without the directories that would be quarantined."""
     restored: GroupOptions | None = None
     """The options of the group, if it would be restored."""
+    archived: Set[bytes] = frozenset()
+    """The ids of the clusters that have begun a generation of the archive."""
 
 
 class ReviewFindings(NamedTuple):
@@ -350,7 +352,7 @@ class ArchiveStart:
             raise admission.nothing_to_resume(options, reports)
         outdated = outdated_directories(local, preview)
         self._findings = ReviewFindings(reports, held, local, outdated, preview)
-        return Review(placement.without(reports, outdated), restored)
+        return Review(placement.without(reports, outdated), restored, preview.archived)
 
     def _require_same_origin(self, origins: Iterable[str | None]) -> None:
         """Raises `ConfigError` if the start names a source that has not created the data with these origins.
@@ -444,7 +446,7 @@ class ArchiveStart:
         source = None if decision.survivor is None else held[decision.survivor.position]
         for each in outdated:
             if each != source:  # the restorer replaces its source in one call
-                self._warn_of_old_data(each, self._nodes.quarantine(*each, permanently=True))
+                self._warn_of_old_data(each, self._nodes.quarantine(*each))
         # `settle` gives the new directory its final name, and returns the new path of a directory that it replaces.
         if decision.restores and (quarantined := self._call("settle")) and source is not None:
             self._warn_of_old_data(source, quarantined)

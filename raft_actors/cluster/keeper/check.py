@@ -15,6 +15,7 @@ keeper may crash, or a call may raise, at any line: the next check begins from t
 - The genesis (the record of the group's first configuration) is computed from the members' answers, and is never
   random. Either all members are uninitialised, or the keeper reuses the exact record that a member already holds
   (bootstrap.py).
+- A start never chooses between unrelated stores, and opens no cluster that a restore has replaced (cluster/history.py).
 - If the keeper rejects the start, it does so before it creates a member, reports the reason and stops (starting.py).
 - If the group has an archive, the keeper first compares the local data with the archive. It does so only while the
   group has no member actors (starting.py).
@@ -95,10 +96,10 @@ def _list_actors_and_records(context: KeeperContext) -> None:
     state, actors, records = context.state, context.ports.actors, context.ports.records
     actors.refresh()
     record, cluster, settings = context.read_recovery(), records.read_cluster(), records.read_settings()
-    is_start_recorded = state.is_start_recorded or records.has_start()
+    started_as = state.started_as or records.read_start()
     # The state changes only after the last read, because a failed check's state is published too.
     state.recovery, state.cluster, state.recorded_settings = record, cluster, settings
-    state.is_start_recorded = is_start_recorded
+    state.started_as = started_as
     state.is_restorable = actors.archive is not None and actors.archive.pending_id is None
     state.is_recovery_requested = context.now_s() < context.recovery_requested_until_s
     context.update_actor_list()
@@ -120,6 +121,7 @@ def _complete_the_start(context: KeeperContext) -> None:
         if not context.archive.is_pending:
             state.generation = GenerationState.SETTLED
     if state.has_started and not state.is_start_recorded:
-        context.ports.records.write_start()
+        assert state.genesis is not None, "a majority runs, so a member has reported its genesis"
+        context.ports.records.write_start(state.genesis)
     if state.has_started and state.is_restorable:
         recovery.record_completion(context)

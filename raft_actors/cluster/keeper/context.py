@@ -115,7 +115,7 @@ class KeeperContext:
         """
         state = self.state
         state.has_seen_majority, state.members_without_data = False, frozenset()
-        state.configuration, state.configuration_id, state.settings = None, ("", 0), None
+        state.configuration, state.configuration_id, state.genesis = None, ("", 0), None
         self.surveyor.expire()
         self.end_members(members)
         limit = TimeLimit(ENDING_S_MAX, self.now_s)

@@ -56,7 +56,7 @@ def _update_configuration(state: KeeperState, answers: Answers) -> None:
     known_cluster, known_index = state.configuration_id
     if cluster != known_cluster or index >= known_index or answers.does_majority_run(configuration):
         state.configuration, state.configuration_id = configuration, (cluster, index)
-    state.settings = genesis.settings
+    state.genesis = genesis
 
 
 def update_settings(context: KeeperContext, answers: Answers) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from raft_actors.cluster.keeper import admission, plan
+from raft_actors.cluster.keeper import admission, choosing, plan
 from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.state import Answers
 from raft_actors.cluster.members import placement
@@ -21,7 +21,6 @@ from raft_actors.cluster.members.placement import Held
 from raft_actors.cluster.nodes import NodeReport, pin_to_address
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.types import MemberId
-from raft_actors.storage.inspection import DirectoryContent
 
 Pin = Mapping[str, Any]
 """The actor options that tie a member to a node."""
@@ -30,9 +29,16 @@ Pin = Mapping[str, Any]
 def create(
     context: KeeperContext, answers: Answers, reports: Sequence[NodeReport], *, restored: GroupOptions | None = None
 ) -> None:
-    """Creates the first members. `restored` holds the group's options if this check has restored the archive."""
+    """Creates the missing members. `restored` holds the group's options if this check has restored the archive."""
     state = context.state
+    others = choosing.directories_of_other_clusters(context, reports)
+    for _, found in others:
+        state.wait_for(found.member_id, plan.DIRECTORY_AWAY)
+    reports = placement.without(reports, others)
     pins = _open_directories(context, answers, reports)
+    if others:  # an empty member could be created on one of them
+        _wait_for_absent_directories(context, reports)
+        return
     # A recovery may leave the first member on any node, so the reconciler places the others around it.
     if restored is not None and state.actors.members and state.recovery is None:
         pins += _create_newcomers(context, restored, reports)
@@ -41,35 +47,7 @@ def create(
         _create_empty_members(context, answers, reports, pins)
 
 
-def create_remaining(context: KeeperContext, answers: Answers, reports: Sequence[NodeReport]) -> None:
-    """Like `create`, when some members exist. Nodes with outdated data may have joined since the start was admitted."""
-    if not (outdated := _directories_of_other_clusters(context, reports)):
-        create(context, answers, reports)
-        return
-    for _, found in outdated:
-        context.state.wait_for(found.member_id, plan.DIRECTORY_AWAY)
-    reports = placement.without(reports, outdated)
-    _open_directories(context, answers, reports)
-    _wait_for_absent_directories(context, reports)
-
-
 # -- members that have a directory ------------------------------------------------------------------------------------
-
-
-def _directories_of_other_clusters(context: KeeperContext, reports: Sequence[NodeReport]) -> list[Held]:
-    """Returns the unopened directories that hold another cluster than the one this start has resumed or restored."""
-    state = context.state
-    unopened = [
-        each for each in placement.directories_with_data(reports) if each[1].member_id not in state.actors.peers
-    ]
-    if state.cluster is None or not unopened:
-        return []
-    read = zip(unopened, context.ports.nodes.read_contents(unopened), strict=True)
-    return [
-        held
-        for held, content in read
-        if isinstance(content, DirectoryContent) and content.cluster not in (None, state.cluster)
-    ]
 
 
 def _open_directories(context: KeeperContext, answers: Answers, reports: Sequence[NodeReport]) -> list[Pin]:
@@ -119,10 +97,10 @@ def _newest_directory(context: KeeperContext, member_id: MemberId, held: Sequenc
     locating.py switches to the directory that the members' logs name.
     """
     contents = context.ports.nodes.read_contents(held)
-    readable = [(content.last, at) for at, content in enumerate(contents) if not isinstance(content, str)]
-    if not readable:
+    readable = {at: content for at, content in enumerate(contents) if not isinstance(content, str)}
+    if len({content.cluster for content in readable.values()} - {None}) != 1:  # terms compare only within one cluster
         raise RuntimeError(placement.several_directories(member_id, held))
-    return held[max(readable)[1]]
+    return held[max(readable, key=lambda at: (readable[at].last, at))]
 
 
 # -- members that have no directory -----------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raft_actors.cluster.keeper import describing, starting, surveying
+from raft_actors.cluster.keeper import choosing, describing, starting, surveying
 from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.state import Answers, SearchResult
 from raft_actors.cluster.members import placement
@@ -36,6 +36,7 @@ def recreate_members(context: KeeperContext, answers: Answers) -> None:
     context.reconciler.learn(answers.descriptions)  # which entries each directory must contain
     reports = surveyor.survey_again(answers)
     starting.reject_another_archive(context, placement.directories_with_data(reports))
+    choosing.reject_several_stores(context, answers, reports)
     if not answers.does_majority_run(state.configuration) and (unlisted := _unlisted(context, answers, reports)):
         _take_newer_configuration(context, answers, unlisted)
 

@@ -31,6 +31,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from raft_actors.cluster.history import unreplaced
 from raft_actors.cluster.members.descriptions import ALIVE, SILENT, Descriptions, is_ready
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Genesis, Member
@@ -38,7 +39,7 @@ from raft_actors.core.events import AddMember, Annotate, BeginMove, Change, Prom
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerDescription, PeerState
-from raft_actors.protocol.entries import cluster_id_of, decode_configuration, decode_genesis, supersedes
+from raft_actors.protocol.entries import cluster_id_of, decode_configuration, decode_genesis
 
 if TYPE_CHECKING:  # nodes.py loads Ray, and the simulator runs this module without Ray
     from raft_actors.cluster.nodes import NodeReport, RayNode
@@ -97,11 +98,11 @@ def of_the_present_cluster(descriptions: Descriptions, cluster: str | None = Non
         each["genesis"]: decode_genesis(each["genesis"]) for each in descriptions.values() if each and each["genesis"]
     }
     # Superseded: every cluster but `cluster`; or, if that is None, each cluster that another one here has replaced.
+    latest = unreplaced(records.values())
     superseded = {
         record
         for record, genesis in records.items()
-        if cluster not in (None, genesis.cluster_id.hex())
-        or (cluster is None and any(supersedes(other, genesis) for other in records.values() if other is not genesis))
+        if (genesis not in latest if cluster is None else genesis.cluster_id.hex() != cluster)
     }
     candidates = records.keys() - superseded
     if len(candidates) > 1:

@@ -167,17 +167,17 @@ class Nodes:
         found = contents_of(held, self._options.group, Deadline(PROBE_TIMEOUT_S), read_settings)
         return [each for each in found if isinstance(each, bytes)]
 
-    def quarantine(self, node: RayNode, found: FoundDirectory, *, permanently: bool = False) -> str | None:
+    def quarantine(self, node: RayNode, found: FoundDirectory) -> str | None:
         """Quarantines a directory (storage/inspection.py). Returns its new path, or None if it was replaced meanwhile.
 
         Raises `RayError` if the node does not answer in time.
         """
-        task = run_on(node, _quarantine, self._options.group, found, permanently, once=True)
+        task = run_on(node, _quarantine, self._options.group, found, once=True)
         new_path: str | None = ray.get(task, timeout=PROBE_TIMEOUT_S)
         return new_path
 
     def begin_quarantine(self, node: RayNode, disk: BadDisk) -> None:
-        """Quarantines a removed member's directory permanently. Does not wait, because the node's disk may hang."""
+        """Quarantines a removed member's directory. Does not wait, because the node's disk may hang."""
         run_on(node, _quarantine_if_possible, self._options.data_dir, self._options.group, disk, once=True)
 
 
@@ -197,17 +197,15 @@ def _preflight(location: tuple[str | None, str, bool] | None) -> str | None:
 
 
 @TASK
-def _quarantine(group: str, found: FoundDirectory, permanently: bool) -> str | None:
-    return quarantine(
-        found.path, group=group, member_id=found.member_id, directory_id=found.directory_id, permanently=permanently
-    )
+def _quarantine(group: str, found: FoundDirectory) -> str | None:
+    return quarantine(found.path, group=group, member_id=found.member_id, directory_id=found.directory_id)
 
 
 @TASK
 def _quarantine_if_possible(data_dir: str | None, group: str, disk: BadDisk) -> None:
     with suppress(OSError):  # the directory stays in place, and is quarantined when a new member needs its path
         path = member_path(data_dir, group, disk.member_id)
-        quarantine(path, group=group, member_id=disk.member_id, directory_id=disk.directory_id, permanently=True)
+        quarantine(path, group=group, member_id=disk.member_id, directory_id=disk.directory_id)
 
 
 @TASK

@@ -56,7 +56,7 @@ from raft_actors.cluster.members.actors import node_of
 from raft_actors.cluster.members.descriptions import Descriptions
 from raft_actors.cluster.members.placement import is_draining, names, pin_of, takes, zone_with_majority, zones_of
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
-from raft_actors.cluster.settings.annotations import Annotations, BadDisk
+from raft_actors.cluster.settings.annotations import BadDisk
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.common.failures import Failures
 from raft_actors.core.effects import ChangeRejected, ChangeStarted, TransferEnded
@@ -570,8 +570,7 @@ class Reconciler:
         member = None if view is None or not view.committed else view.member(found.member_id)
         if view is None or member is None or member.directory_id is not None:
             return False
-        was_bad = Annotations.decode(view.annotations).disk_repairs.is_retired(found.directory_id)
-        new_path = self._ports.nodes.quarantine(node, found, permanently=was_bad)
+        new_path = self._ports.nodes.quarantine(node, found)
         LOG.warning(
             "store=%s member=%s the member's old data directory is quarantined at %s: delete it if you do not need it",
             self._options.group,

@@ -18,8 +18,10 @@ from hashlib import blake2b
 from typing import Any
 
 from raft_actors.cluster.settings.options import GroupOptions
+from raft_actors.core.entries import Genesis
 from raft_actors.network.actors import runtime_context
 from raft_actors.network.ray_internals import read_from_head, write_to_head
+from raft_actors.protocol.entries import decode_genesis, encode_genesis
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,14 +90,15 @@ class KeeperRecords:
     def __init__(self, options: GroupOptions, store: RecordStore) -> None:
         self._group, self._archive, self._store = options.group, options.archive, store
 
-    def write_start(self) -> None:
-        """Records that the group has started. The record replaces that of an earlier keeper of the same name."""
-        self._store.put(f"start:{self._group}", self._store.keeper_id())
+    def write_start(self, genesis: Genesis) -> None:
+        """Records that the group has started, as the cluster with this genesis. The record replaces that of an earlier
+        keeper of the same name."""
+        self._store.put(f"start:{self._group}", f"{self._store.keeper_id()} {encode_genesis(genesis).hex()}")
 
-    def has_start(self) -> bool:
-        """Whether a process of this keeper has called `write_start`."""
-        stored = self._store.get(f"start:{self._group}")
-        return stored is not None and stored.decode() == self._store.keeper_id()
+    def read_start(self) -> Genesis | None:
+        """Returns what a process of this keeper has given to `write_start`, if any."""
+        keeper_id, _, digits = (self._store.get(f"start:{self._group}") or b"").decode().rpartition(" ")
+        return decode_genesis(bytes.fromhex(digits)) if keeper_id == self._store.keeper_id() else None
 
     def read_recovery(self) -> RecoveryRecord | None:
         fields = self._read("recovery")

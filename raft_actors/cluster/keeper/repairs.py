@@ -744,7 +744,7 @@ class _Planner:
         reports = [each for each in self._situation.reports if each.node == node]
         for disk in filter(None, (*self._due, self._bad_disk)):
             if node.address == disk.address and not all(_has_space_for(disk, each) for each in reports):
-                return NO_SPACE
+                return "; ".join([NO_SPACE, *filter(None, map(placement.quarantines_in_words, reports))])
         homeless = [member.member_id for member in self._view.members if self._needs_machine(member)]
         is_ephemeral = any(each.ephemeral_scope for each in reports)
         # If no member is homeless, the machine is wanted for the spread, so for a member that shares its machine.

@@ -18,10 +18,10 @@ from raft_actors.cluster import phases
 from raft_actors.cluster.keeper import plan
 from raft_actors.cluster.keeper.records import RecoveryRecord, SettingsRecord
 from raft_actors.cluster.members.descriptions import ALIVE, SILENT, Descriptions
-from raft_actors.cluster.nodes import ActorState, RayNode
+from raft_actors.cluster.nodes import ActorState, FoundDirectory, RayNode
 from raft_actors.cluster.settings.options import Began, GroupOptions
 from raft_actors.core.configuration import majority
-from raft_actors.core.entries import Configuration, Member
+from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import RaftActorsError
 from raft_actors.peer.status import PeerState
@@ -123,6 +123,16 @@ class ReplacedMajority(Enum):
     """The keeper waits for no such directories."""
 
 
+class OwnData(NamedTuple):
+    """How a deletion recognises the group's directories (caller/deletion.py)."""
+
+    genesis: Genesis | None = None
+    """The genesis of one cluster of the group's history."""
+    directory_ids: frozenset[DirectoryId] = frozenset()
+    """The directories that the group runs on, or was about to open."""
+    has_archive: bool = False
+
+
 class LostMajority(NamedTuple):
     """The voters that are lost with their nodes, and when this keeper first saw that the others are no majority."""
 
@@ -176,8 +186,9 @@ class KeeperState:
     """The id of the cluster that this start has resumed or restored from its archive, in hexadecimal."""
     recorded_settings: SettingsRecord | None = None
     """The copy of the log's dynamic settings that is stored on Ray's head."""
-    is_start_recorded: bool = False
-    """Whether Ray's head says that the group has started under this keeper, perhaps in an earlier process."""
+    started_as: Genesis | None = None
+    """The genesis with which Ray's head says that the group has started under this keeper, perhaps in an earlier
+    process."""
     is_restorable: bool = False
     """Whether this keeper knows that the members no longer wait for their generation's first snapshot."""
     is_recovery_requested: bool = False
@@ -188,8 +199,10 @@ class KeeperState:
     """The newest configuration that any member has reported, or that a directory holds."""
     configuration_id: tuple[str, int] = "", 0
     """The cluster of `configuration` in hexadecimal, and the index of its entry."""
-    settings: bytes | None = None
-    """Settings from the genesis record that the members hold."""
+    genesis: Genesis | None = None
+    """The genesis that the members hold."""
+    found: Sequence[FoundDirectory] = ()
+    """The directories with data that the last survey has found while no configuration was known."""
     has_seen_majority: bool = False
     """Whether a majority of the voters has been seen running, with no member still to receive the genesis."""
     last_search: SearchResult = field(default_factory=SearchResult)
@@ -226,6 +239,16 @@ class KeeperState:
     def has_archive(self) -> bool:
         """Whether the start involves an archive: the group's own, or one to restore from."""
         return self.options.archive is not None or self.options.restore_from is not None
+
+    @property
+    def is_start_recorded(self) -> bool:
+        return self.started_as is not None
+
+    @property
+    def was_admitted(self) -> bool:
+        """Whether the group has run under this start. Its members may have changed since, so their data is not compared
+        again. A restart of the keeper proves nothing: it may have crashed before the comparison."""
+        return self.has_seen_majority or self.is_start_recorded or self.recovery is not None
 
     @property
     def has_started(self) -> bool:

@@ -16,10 +16,12 @@ from typing import Final
 from ray.exceptions import RayError
 
 from raft_actors.cluster import phases
+from raft_actors.cluster.history import unreplaced
 from raft_actors.cluster.keeper import lost_majority, plan
 from raft_actors.cluster.keeper.check import run_check
 from raft_actors.cluster.keeper.context import KeeperContext, StartRejected
 from raft_actors.cluster.keeper.ports import KeeperPorts
+from raft_actors.cluster.keeper.state import OwnData
 from raft_actors.cluster.settings.options import GroupOptions, StartProgress
 from raft_actors.common.failures import describe
 from raft_actors.common.retry import Backoff
@@ -84,6 +86,21 @@ class Supervisor:
     def rollbacks(self) -> list[str]:
         """Returns the times and names of the restore points to which the group has gone back."""
         return self._ports.records.read_rollbacks()
+
+    def own_data(self) -> OwnData:
+        """Prefers the recorded genesis, because Ray may since have restarted a member on another store's directory.
+
+        A group that has not run consists of what its start has found, unless that is several stores.
+        """
+        state, started_as = self._context.published, self._ports.records.read_start()
+        stores = unreplaced(each.genesis for each in state.found)
+        found = state.found if len(stores) <= 1 and not (started_as or state.was_admitted) else ()
+        ids = [*(each.directory_id for each in found), *(member.directory_id for member in state.configured_members)]
+        return OwnData(
+            genesis=started_as or state.genesis or (next(iter(stores), None) if found else None),
+            directory_ids=frozenset(filter(None, ids)),
+            has_archive=self._options.archive is not None,
+        )
 
     def fill(self, member_id: int, node: str | None) -> str | None:
         """Asks the keeper to fill an empty slot, on `node` if given. Returns why the slot is not filled yet."""

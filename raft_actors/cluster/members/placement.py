@@ -28,6 +28,7 @@ from raft_actors.cluster.nodes import (
 )
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import DirectoryId, MemberId
+from raft_actors.storage.summary import size_in_words
 
 Placement: TypeAlias = tuple[Mapping[str, str], ...] | None
 """One label selector for each of the first members (GroupOptions.placement)."""
@@ -38,6 +39,8 @@ Held: TypeAlias = tuple[RayNode, FoundDirectory]
 
 ZONE_LABELS: Final = ("ray.io/availability-zone", "topology.kubernetes.io/zone")
 """The labels that name a node's zone: one is set by Ray's autoscalers, and the other by Kubernetes."""
+LISTED_MAX: Final = 5
+"""How many of a node's quarantined directories a message names."""
 Placed: TypeAlias = Mapping[MemberId, NodeReport]
 """The nodes that the members are on."""
 
@@ -45,7 +48,7 @@ Placed: TypeAlias = Mapping[MemberId, NodeReport]
 def directories_with_data(reports: Sequence[NodeReport]) -> list[Held]:
     """Returns each non-empty data directory once, although all Ray nodes on one machine report the same directories."""
     held = ((report.node, found) for report in reports for found in report.found if not found.empty)
-    return list({found.inode or found.path: (node, found) for node, found in held}.values())
+    return list({(found.inode or found.path, found.directory_id): (node, found) for node, found in held}.values())
 
 
 def without(reports: Sequence[NodeReport], held: Sequence[Held]) -> list[NodeReport]:
@@ -117,8 +120,27 @@ def old_directory(held: Held, last: int, acknowledged: int) -> str:
 def several_directories(member_id: MemberId, held: Sequence[Held]) -> str:
     """Returns the message for a member with several directories, if the keeper cannot tell which one is valid."""
     return (
-        f"member {member_id} has several directories ({_in_words(held)}) and none can be read, so the keeper cannot "
-        "choose one: move the directories that are no longer in use away"
+        f"member {member_id} has several directories ({_in_words(held)}), which are unreadable or belong to different "
+        "stores, so the keeper cannot choose one: move the directories that are no longer in use away"
+    )
+
+
+def directory_in_words(held: Held) -> str:
+    """Describes a directory for a person who has to decide whether it is needed."""
+    node, found = held
+    return f"{node.address}:{found.path} ({found.totals})"
+
+
+def quarantines_in_words(report: NodeReport) -> str | None:
+    """Describes the group's quarantined directories on the node, if any. They stay while the group exists."""
+    if not report.quarantined:
+        return None
+    total = size_in_words(sum(each.totals.size_bytes for each in report.quarantined))
+    listed = [f"{each.path} ({each.totals})" for each in sorted(report.quarantined, key=lambda each: each.totals)]
+    more = f" and {len(listed) - LISTED_MAX} smaller ones" if len(listed) > LISTED_MAX else ""
+    return (
+        f"quarantined directories take {total} on node {report.node.address}: delete those that you do not need, of "
+        f"{', '.join(listed[-LISTED_MAX:])}{more}"
     )
 
 

@@ -40,6 +40,8 @@ class Decision:
     """Whether an earlier start has gone back to this start's `restore_point`, which therefore has no effect."""
     rollbacks: tuple[str, ...] = ()
     """The restore points to which the group has gone back. Empty until the start owns the archive."""
+    archived: frozenset[bytes] = frozenset()
+    """The ids of the clusters that have begun a generation of the archive."""
     survivor: Survivor | None = None
     """The directory that is restored instead of the archive, if any."""
     origin: str | None = None
@@ -79,6 +81,7 @@ def summarize(plan: StartPlan, options: GroupOptions, *, is_recovery: bool) -> D
         is_new=plan.action is Action.CREATE,
         is_repetition=plan.is_repetition,
         rollbacks=() if plan.record is None else plan.record.rollbacks,
+        archived=frozenset(each.cluster_id for each in (plan.survey.listing.records if plan.survey else ())),
         survivor=plan.survivor,
         origin=None if plan.survivor is None else origin_in(plan.survivor.configuration),
         source_cluster_id=source_cluster_id,

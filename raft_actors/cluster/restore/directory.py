@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 
 from raft_actors.cluster.clock import BlockingClock
+from raft_actors.cluster.history import with_lineage
 from raft_actors.cluster.restore.sources import open_old_directory
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.entries import Command, Genesis
@@ -20,14 +21,7 @@ from raft_actors.errors import AlreadyExists, RaftActorsError, StorageFailed
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.server.machine import Succession
 from raft_actors.storage import restoring
-from raft_actors.storage.inspection import (
-    RESTORING_SUFFIX,
-    delete_directory,
-    holds_anything,
-    member_path,
-    peek_identity,
-    quarantine,
-)
+from raft_actors.storage.inspection import delete_directory, holds_anything, member_path, peek_identity, quarantine
 from raft_actors.storage.restoring import RestoreSource, RestoreTarget
 from raft_actors.storage.wal import FileStorage
 
@@ -69,12 +63,16 @@ class RestoredDirectory:
             self._old = open_old_directory(self._options, self.target, clock)
         return restoring.member_source(self.target, self._old)
 
-    def stage(self, source: RestoreSource, succession: Succession | None) -> bytes:
+    def stage(self, source: RestoreSource, succession: Succession | None, *, forks: bool = False) -> bytes:
         """Writes the directory under its temporary name, and returns the new cluster's id.
 
         The application may add one last entry to the restored log, for example to skip the versions that earlier
         clusters may have given out. `succession` tells the application about those clusters.
+
+        The new cluster continues the history of its source, unless it `forks` from another store, or has another name.
         """
+        predecessor = None if forks or source.genesis.group != self.target.group else source.genesis
+        source = source._replace(annotations=with_lineage(source.annotations, predecessor))
         commands: list[bytes] = self._options.application.first_commands(succession)
         first = Command(data=join_batches([raw_batch(commands)])) if commands else None
         with self._named_failures():
@@ -85,10 +83,6 @@ class RestoredDirectory:
 
         An empty directory at the member's path is deleted first. If the member's old directory is there, as the source
         of this restore, it is quarantined first.
-
-        Suppose that the keeper's restore (`RESTORING_SUFFIX`) crashes between the quarantine and the rename. No later
-        start completes the rename, so some writes may exist only in the old directory. The keeper's restore therefore
-        quarantines *permanently*, which means that no later quarantine deletes the directory.
         """
         target, quarantined = self.target, None
         with self._named_failures():
@@ -99,7 +93,7 @@ class RestoredDirectory:
                         group=target.group,
                         member_id=target.member_id,
                         directory_id=old.recovered.incarnation.directory_id,
-                        permanently=target.suffix == RESTORING_SUFFIX,
+                        successor=target.beside,
                     )
             with suppress(FileNotFoundError):
                 if not holds_anything(target.path):

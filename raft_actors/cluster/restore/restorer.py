@@ -211,7 +211,7 @@ class Restorer:
         )
         annotations = Annotations(origin=requested_origin(self._options)).as_change().annotations
         source = self._open_point(self._other.bucket, plan)._replace(annotations=annotations)
-        return self._directory.stage(source, succession)
+        return self._directory.stage(source, succession, forks=True)
 
     def _stage_own_archive(self, own: OwnArchive) -> bytes:
         succession = own.succession_of_point()

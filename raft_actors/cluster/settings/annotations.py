@@ -24,8 +24,6 @@ REPAIRS_STOPPED: Final = (
     "out why the disks fail, and then let the keeper continue by running"
 )
 """The command `member replace` follows."""
-RETIRED_MAX: Final = 9
-"""How many bad directories the annotations remember. All annotations together may take only 1 KiB."""
 
 
 class BadDisk(NamedTuple):
@@ -49,8 +47,6 @@ class DiskRepairs:
     """When the last repair and those of the 24 hours before it began, in seconds since 1970."""
     current: BadDisk | None = None
     """The repair in progress."""
-    retired: tuple[str, ...] = ()
-    """The last digits of the latest bad directories' ids."""
 
     @property
     def are_used_up(self) -> bool:
@@ -59,28 +55,20 @@ class DiskRepairs:
 
     def with_repair(self, disk: BadDisk, now_s: float) -> DiskRepairs:
         recent = (at_s for at_s in self.times_s if now_s - at_s < DISK_REPAIRS_WITHIN_S)
-        retired = (*self.retired, _last_digits(disk.directory_id))[-RETIRED_MAX:]
-        return replace(self, times_s=(*recent, int(now_s)), current=disk, retired=retired)
-
-    def is_retired(self, directory_id: DirectoryId | None) -> bool:
-        return directory_id is not None and _last_digits(directory_id) in self.retired
+        return replace(self, times_s=(*recent, int(now_s)), current=disk)
 
     @classmethod
-    def of_fields(cls, times_s: list[int], current: list[Any] | None, retired: list[str]) -> DiskRepairs:
+    def of_fields(cls, times_s: list[int], current: list[Any] | None, _: object) -> DiskRepairs:
         disk = None
         if current is not None:
             member_id, directory_id, *others = current
             disk = BadDisk(MemberId(int(member_id)), DirectoryId(bytes.fromhex(directory_id)), *others)
-        return cls(times_s=tuple(map(int, times_s)), current=disk, retired=tuple(retired))
+        return cls(times_s=tuple(map(int, times_s)), current=disk)
 
     def fields(self) -> list[object]:
         disk = self.current
         current = None if disk is None else [disk.member_id, disk.directory_id.hex(), *disk[2:]]
-        return [self.times_s, current, self.retired]
-
-
-def _last_digits(directory_id: DirectoryId) -> str:
-    return directory_id.hex()[-8:]
+        return [self.times_s, current, []]  # releases before 4.1 use the third field
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,12 +20,16 @@ from typing import Final
 
 from raft_actors.config import MIB, RaftConfig
 from raft_actors.core.types import FreeSpace, MemberId
+from raft_actors.network.names import shell_command
 from raft_actors.storage.interface import DiskUsage
 from raft_actors.storage.reserve import SNAPSHOT_LEAVES_DIVISOR, reserve_of
 
 GROWTH_RESERVES: Final = 3
 """Growth leaves free space for a snapshot and this many reserves: deletes continue while that snapshot is written."""
 CAUSE_CHARS_MAX: Final = 600
+FREE_SPACE_ADVICE: Final = (
+    f"delete data, or free space on that disk ({shell_command(None, 'doctor')} lists any quarantined directories)"
+)
 _ORDINARY, _EXEMPT, _URGENT = 0, 1, 2
 """The position of each class of writes in a list of limits."""
 
@@ -199,7 +203,7 @@ class Capacity:
         free_space, pressure = self.free_space, self.pressure
         if free_space is None or pressure is Pressure.OK:
             return None
-        advice = "delete data, or free space on that disk" if free_space.is_disk else "let it take a snapshot"
+        advice = FREE_SPACE_ADVICE if free_space.is_disk else "let it take a snapshot"
         return f"{free_space.cause}; {_MEANING[pressure]}: {advice}"
 
     def _disk_cause(self) -> str:

@@ -266,7 +266,7 @@ class TestRecover:
                 # the keeper fills the other slots with empty directories, whatever data it finds there
                 eventually(lambda: [row.is_ for row in kv.membership(name).list()] == ["voter"] * 3)
                 assert len(eventually(lambda: all_running(name))) == 3
-                assert {path.name for path in (Path(data_dir) / name).iterdir()} >= {"0.aside", "2.aside"}
+                assert {path.stem for path in (Path(data_dir) / name).glob("*.aside-*")} >= {"0", "2"}
                 new = peer_of(name, 0)
 
                 def rejected() -> int:

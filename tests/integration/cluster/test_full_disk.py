@@ -21,6 +21,14 @@ MOUNT = 'mount -t tmpfs -o size=24m,mode=700 none "$0" && exec "$@"'
 def test_status_names_the_loss_until_the_members_have_written_it_again(
     tmp_path: Path, pattern: str, members: int
 ) -> None:
+    play(tmp_path, pattern, members)
+
+
+def test_a_new_member_without_space_points_to_the_quarantined_directories(tmp_path: Path) -> None:
+    play(tmp_path, "quarantines", 1)
+
+
+def play(tmp_path: Path, pattern: str, members: int) -> None:
     mounted = ["unshare", "-rm", "sh", "-c", MOUNT, str(tmp_path)]
     require_mount_namespace(mounted)
     command = [*mounted, sys.executable, "-m", "tests.support.cluster.full_disk", str(tmp_path), pattern, str(members)]

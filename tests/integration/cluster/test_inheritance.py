@@ -147,8 +147,8 @@ kv.admin.save_snapshot(name, f"{folder}/backup")
 
 nodes.PROBE_TIMEOUT_S = restoring.LAUNCH_TIMEOUT_S = control.DISTRIBUTION_S = control.AGENT_S = 0.5
 nodes.survey_from_job.__defaults__ = (0.5,)
-delete = shutdown._delete
-shutdown._delete = lambda group, data_dir, _: delete(group, data_dir, 0.5)
+delete = shutdown.deletion.delete_data
+shutdown.deletion.delete_data = lambda group, data_dir, own, _: delete(group, data_dir, own, 0.5)
 with mock.patch.object(control.Faults, "subscribers", side_effect=KeyboardInterrupt):
     with contextlib.suppress(KeyboardInterrupt):
         faults.connect(name)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -143,8 +142,7 @@ class TestALostDisk:
         """The caller times out and the keeper dies while the slot is empty."""
         name, members = counted.group.name, counted.members
         lost = follower(members)
-        aside = Path(module_data_dir) / name / f"{lost}.aside"
-        shutil.rmtree(aside, ignore_errors=True)
+        before = set(Path(module_data_dir, name).glob(f"{lost}.aside-*"))
         keeper = psutil.Process(eventually(lambda: keeper_pid(name)))
         keeper.suspend()
         with pytest.raises(raft_actors.MembershipError, match="empty"):
@@ -152,7 +150,8 @@ class TestALostDisk:
         assert (lost, "empty") in shape(members)
         keeper.kill()
         eventually(lambda: shape(members) == VOTERS)
-        assert aside.is_dir(), "the old directory was never added again, and not deleted either"
+        after = set(Path(module_data_dir, name).glob(f"{lost}.aside-*"))
+        assert after > before, "the old directory was never added again, and not deleted either"
 
     @pytest.mark.slow_cluster
     def test_the_suspended_process_of_a_replaced_member_changes_nothing_when_it_resumes(self, counted: Counted) -> None:

@@ -72,8 +72,8 @@ class RealWorkload:
     def read_settings(self, machine: Machine, found: FoundDirectory) -> bytes | str | None:
         return nodes._read_all(GROUP, [found], read_settings)[found.path]
 
-    def quarantine(self, machine: Machine, found: FoundDirectory, permanently: bool) -> str | None:
-        return keeper_ports._quarantine._function(GROUP, found, permanently)
+    def quarantine(self, machine: Machine, found: FoundDirectory) -> str | None:
+        return keeper_ports._quarantine._function(GROUP, found)
 
     def new_restorer(self, machine: Machine, options: GroupOptions) -> ObservedRestorer:
         return ObservedRestorer(options, self._cluster, machine)

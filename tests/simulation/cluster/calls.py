@@ -32,7 +32,7 @@ WITHIN: Final = {
 CHANGING_STEPS: Final = frozenset({"acquire_ownership", "stage", "begin", "settle", "release"})
 """`restorers.begin` and `restorers.ask` run one of the restorer's steps. These steps change the archive or a disk."""
 OTHER_STEPS: Final = frozenset({"probe", "any_passes", "preview", "activity"})
-RECORD_READS: Final = _calls(records="has_start read_recovery read_cluster read_settings")
+RECORD_READS: Final = _calls(records="read_start read_recovery read_cluster read_settings")
 QUESTIONS: Final = RECORD_READS | _calls(
     actors="refresh describe statuses membership has_quorum archive_of_peers any_exist",
     nodes="survey read_contents read_settings",

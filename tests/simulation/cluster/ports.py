@@ -209,18 +209,18 @@ class SimulatedNodes(_Port):
         answers = self._read(held, self._ray.workload.read_settings, PROBE_TIMEOUT_S)
         return [each for each in answers if isinstance(each, bytes)]
 
-    def quarantine(self, node: RayNode, found: FoundDirectory, *, permanently: bool = False) -> str | None:
-        self._at("quarantine", node, found, permanently)
+    def quarantine(self, node: RayNode, found: FoundDirectory) -> str | None:
+        self._at("quarantine", node, found)
         (machine,) = self._reach([node], PROBE_TIMEOUT_S)
         if machine is None or machine.disk_fault:
             raise GetTimeoutError(f"node {node.address} did not answer")
-        return self._ray.workload.quarantine(machine, found, permanently)
+        return self._ray.workload.quarantine(machine, found)
 
     def begin_quarantine(self, node: RayNode, disk: BadDisk) -> None:
         found = FoundDirectory(member_id=disk.member_id, directory_id=disk.directory_id, empty=False, path="")
-        self._at("quarantine", node, found, True)
+        self._at("quarantine", node, found)
         if (machine := self._ray.machine_of(node)) and machine.answers and not machine.disk_fault:
-            self._ray.after(CALL_S, self._ray.workload.quarantine, machine, found, True)
+            self._ray.after(CALL_S, self._ray.workload.quarantine, machine, found)
 
     def _read(self, held: Sequence[Held], read: Callable[..., Any], timeout_s: float) -> list[Any]:
         machines = self._reach([node for node, _ in held], timeout_s)

@@ -39,6 +39,8 @@ class Checks:
         """These three describe the members when they answered the keeper."""
         self._hanging: list[Machine] = []
         """The machines that were hanging during the last survey."""
+        self._ever_hanging: set[Machine] = set()
+        """Those of all surveys of this check."""
 
     def before(self, call: str, arguments: Sequence[Any], keeper: SimulatedKeeper) -> None:
         ray = self._ray
@@ -46,10 +48,12 @@ class Checks:
             case ("actors.refresh",):
                 self._nodes = {machine: machine.node for machine in ray.machines if machine.node}
                 self._data, self._had_members = list(self._model.data()), bool(ray.actors)
+                self._ever_hanging.clear()
             case "actors.send_genesis", _, record:
                 self._before_sending(decode_genesis(record))
             case "actors.create", member_id, pin:
                 self._before_creating(member_id, ray.machine_for(pin))
+                self._require_no_choice(member_id, ray.machine_for(pin), keeper)
             case "actors.end", member_id if keeper.actors.handles.get(member_id) not in self._world.old_actors:
                 require(keeper.state.generation.is_pending or not self._is_voter(member_id), "a voter is killed")
             case "restorers.begin", _, "begin", _:
@@ -61,7 +65,12 @@ class Checks:
 
     def after_check(self, failure: Exception | None, keeper: SimulatedKeeper) -> None:
         if keeper.state.rejection is not None:
-            require(self._world.options.must_exist, "a valid start is rejected")
+            if "different stores" in str(keeper.state.rejection):
+                self._world.counts["rejected for several stores"] += 1
+                stores = set(map(self._model.store_of, self._model.groups.values()))
+                require(len(stores) > 1, "the clusters of one store are taken for several stores")
+            else:
+                require(self._world.options.must_exist, "a valid start is rejected")
             left = set(keeper.actors.handles.values()).intersection(self._ray.actors.values())
             require(not left, "a rejected start leaves a member")
         elif failure is not None and not isinstance(failure, Undecided):
@@ -69,6 +78,7 @@ class Checks:
 
     def surveyed(self) -> None:
         self._hanging = [machine for machine in self._ray.listed if not machine.answers]
+        self._ever_hanging.update(self._hanging)
 
     def described(self, descriptions: Mapping[MemberId, Any]) -> None:
         actors, alive = self._ray.actors, {node.node_id for node in self._nodes.values()}
@@ -114,6 +124,20 @@ class Checks:
         elif not self._hanging:
             copies = [each for each in self._visible() if each.directory_id == directory.directory_id]
             require(len(copies) < 2, "a member is started on one of two copies of its directory")
+
+    def _require_no_choice(self, member_id: MemberId, machine: Machine | None, keeper: SimulatedKeeper) -> None:
+        """The first directory that a start opens is of the only store that is visible, and has not been replaced."""
+        state, model, archived = keeper.state, self._model, self._model.archive.generations
+        directory = machine.disk.get(member_id) if machine and self._is_steady(machine) else None
+        is_first = not (self._had_members or state.has_seen_majority or state.is_start_recorded or state.recovery)
+        if not is_first or directory is None or (group := directory.group) is None:
+            return
+        # What this check has quarantined was visible too.
+        seen = (each for each in self._data if self._is_steady(each.machine) and each.machine not in self._ever_hanging)
+        for other in {each.group for each in seen} - {group}:
+            if other.cluster_id not in archived or group.cluster_id not in archived:
+                require(model.store_of(other) is model.store_of(group), "a start chooses between unrelated stores")
+                require(model.sources.get(other) is not group, "a start opens a cluster that a restore has replaced")
 
     def _is_voter(self, member_id: MemberId) -> bool:
         """Whether the member had a voter's directory open, in the only group on the disks."""

@@ -61,6 +61,8 @@ class RecoveryWorld(World):
         super().script()
         if self.has_lost_nodes:  # the start itself has needed a recovery
             return
+        if self.options.archive is not None and self.model.archive.restorable is None:
+            return  # the model's leaders never acquire an archive that does not know their data
         if (old := self.model.serving()) is not None and self._serves() and len(self.new_groups) < 2:
             self.counts.clear()
             if self.options.archive is not None:

@@ -15,7 +15,7 @@ from tests.simulation.keeper.world import World
 pytestmark = pytest.mark.cpu_only
 
 PROCEDURES = (
-    *("start_over", "_admit_data", "_survey_reviewed_nodes", "_directories_of_other_clusters", "_newest_directory"),
+    *("start_over", "_admit_data", "_survey_reviewed_nodes", "_newest_directory"),
     *("_open_directories", "_create_newcomers", "_create_empty_members", "_create_group_unless_data_exists"),
     *("_wait_for_lost_data", "_take_newer_configuration", "_end_stray", "_recreate", "_complete_the_start"),
     *("begin_new_group", "release"),
@@ -27,6 +27,7 @@ MUST_BE_SEEN = {
     *(f"in {procedure}" for procedure in PROCEDURES),
     *(phases.CHECKING_ARCHIVE, phases.RESTORING, phases.STARTING_MEMBERS, phases.SUPERVISING, phases.STOPPED),
     *("created", "resumed", "restored", "rejected", "call of a replaced keeper", "recovered in a start"),
+    *("rejected for several stores", "spares another store", "deletes a replaced cluster"),
 }
 
 

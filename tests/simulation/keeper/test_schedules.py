@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raft_actors.cluster import phases
+from raft_actors.cluster.caller.deletion import own_directories
 from raft_actors.cluster.nodes import pin_to_address
 from tests.simulation.cluster.model.group import Group
 from tests.simulation.cluster.model.world import WITH_ARCHIVE, ModelObserver, ModelWorld
@@ -157,3 +158,121 @@ def test_a_member_on_an_empty_disk_moves_to_its_own_directory_when_that_returns(
             assert self.wait(30, lambda: group.is_confirmed)
 
     TakenAddress(0).run()
+
+
+@pytest.mark.parametrize("at_first", ["all nodes", "a minority of the other store", "one member of one store"])
+def test_a_start_does_not_choose_between_two_stores(at_first: str) -> None:
+    class TwoStores(Schedule):
+        def script(self) -> None:
+            self.options, self.ray.launch_s, ray = options_of(3), 1.0, self.ray
+            machines = [ray.add() for _ in range(6)]
+            real = self.model.add_group(machines[:3], self.options)
+            self.model.add_group(machines[3:], self.options)
+            away = {"all nodes": [], "a minority of the other store": machines[4:]}.get(at_first, machines[1:])
+            for machine in away:
+                ray.remove(machine)
+            ray.create_keeper(self.options)
+            if at_first == "one member of one store":
+                assert self.wait(30, lambda: real.running)
+                for machine in away:
+                    ray.boot(machine, None)
+            assert self.wait(30, lambda: ray.keeper and ray.keeper.state.rejection)
+            assert "2 different stores" in str(ray.keeper.state.rejection)
+            assert (ray.actors, self.model.serving()) == ({}, None)
+
+            for machine in machines[3:]:
+                machine.disk.clear()
+            ray.kill_group()
+            ray.create_keeper(self.options)
+            assert self.wait(30, lambda: real.is_confirmed)
+
+    TwoStores(0).run()
+
+
+def test_a_running_store_keeps_its_data_although_another_returns_and_all_actors_are_lost() -> None:
+    class LateStore(Schedule):
+        def script(self) -> None:
+            own, ray = self.start_group(1, free_machines=0), self.ray
+            other = self.model.add_group([machine := ray.add()], self.options)
+            machine.disk[0].extra_entries = 100
+            ray.kill_actor(ray.actors[0])
+            ray.restart_keeper()
+            assert self.wait(30, lambda: own.is_confirmed and ray.keeper and ray.keeper.state.has_started)
+            assert (other.running, ray.keeper.own_data().genesis) == ({}, own.genesis)
+
+    LateStore(0).run()
+
+
+def test_a_deletion_spares_the_store_on_whose_disk_ray_has_restarted_the_only_member() -> None:
+    class OtherDisk(Schedule):
+        def script(self) -> None:
+            self.start_group(1, free_machines=0)
+            ray, model = self.ray, self.model
+            ray.remove(old := ray.machines[0])
+            other = model.add_group([machine := ray.add(old.address)], self.options)
+            ray.restart_keeper()
+            assert self.wait(30, lambda: other.running and ray.keeper and ray.keeper.state.genesis)
+            assert own_directories(ray.keeper.own_data(), model.probe(machine, machine.node).found) == set()
+
+    OtherDisk(0).run()
+
+
+def test_the_restore_of_a_backup_starts_although_a_whole_old_majority_has_longer_logs() -> None:
+    class OldMajority(Schedule):
+        def script(self) -> None:
+            self.options, self.ray.launch_s, ray, model = options_of(3), 1.0, self.ray, self.model
+            old = model.add_group([ray.add() for _ in range(3)], self.options)
+            directory = model.new_directory(0, machine := ray.add())
+            machine.disk[0], directory.extra_entries = directory, -5
+            restored = model.add_restored(old, directory, 3)
+            ray.create_keeper(self.options)
+            assert self.wait(30, lambda: restored.is_confirmed or old.running)
+            assert old.running == {}
+
+    OldMajority(0).run()
+
+
+@pytest.mark.parametrize("has_other_majority", [False, True])
+def test_of_two_restores_of_one_backup_only_one_with_the_sole_majority_starts(has_other_majority: bool) -> None:
+    class Siblings(Schedule):
+        def script(self) -> None:
+            self.options, self.ray.launch_s, ray, model = options_of(3), 1.0, self.ray, self.model
+            source = model.add_group([lost := ray.add()], self.options)
+            ray.remove(lost)
+
+            def restore() -> Group:
+                machine = ray.add()
+                machine.disk[0] = model.new_directory(0, machine)
+                return model.add_restored(source, machine.disk[0], 3)
+
+            earlier, machines = restore(), [ray.machines[-1], ray.add(), ray.add()]
+            ray.create_keeper(self.options)
+            assert self.wait(90, lambda: len(earlier.committed.configuration.voters()) == 3)
+            ray.kill_group()
+            ray.records.clear()
+            if not has_other_majority:
+                for machine in machines:
+                    if 0 not in machine.disk:
+                        ray.remove(machine)
+            later = restore()
+            ray.create_keeper(self.options)
+            assert self.wait(30, lambda: later.is_confirmed or (ray.keeper and ray.keeper.state.rejection))
+            assert (later.is_confirmed, earlier.running) == (not has_other_majority, {})
+
+    Siblings(0).run()
+
+
+def test_a_deletion_spares_a_store_that_an_unfinished_start_has_not_found() -> None:
+    class LateArrival(Schedule):
+        def script(self) -> None:
+            self.options, ray, model = options_of(1, placement=({"rack": "none"},)), self.ray, self.model
+            ray.add()
+            ray.create_keeper(self.options)
+            assert self.wait(30, lambda: ray.actors)
+            own = ray.keeper.own_data()
+            model.add_group([machine := ray.add()], self.options)
+            found = model.probe(machine, machine.node).found
+            assert own_directories(own, found) == set()
+            assert self.wait(30, lambda: own_directories(ray.keeper.own_data(), found)), "the start now opens it"
+
+    LateArrival(0).run()

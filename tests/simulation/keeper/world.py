@@ -1,7 +1,8 @@
 """One seeded start of a group: first under faults, then without faults until the start is complete.
 
-The disks are empty, or hold a stopped group, or only the archive is left. A fault may strike before any call of the
-keeper: a machine stops, hangs, joins or returns, the call fails, or the keeper crashes or is replaced.
+The disks are empty, or hold a stopped group, or only the archive is left. They may also hold another store of the name,
+or a group that a restore has replaced. A fault may strike before any call of the keeper: a machine stops, hangs, joins
+or returns, the call fails, or the keeper crashes or is replaced.
 """
 
 from __future__ import annotations
@@ -16,10 +17,11 @@ from typing import Any, Final
 from ray.exceptions import RayActorError
 
 from raft_actors.cluster import phases
+from raft_actors.cluster.caller.deletion import own_directories
 from raft_actors.cluster.keeper import plan
 from raft_actors.cluster.keeper.ports import Pace
 from raft_actors.cluster.settings.annotations import Annotations
-from raft_actors.protocol.entries import supersedes
+from raft_actors.core.types import MemberId
 from tests.simulation.cluster import calls
 from tests.simulation.cluster.model.group import Directory
 from tests.simulation.cluster.model.workload import directory_of
@@ -133,6 +135,8 @@ class World(ModelWorld):
             self.ray.add()
         if rng.random() < 0.5:
             self._add_stopped_group()
+        if seed % 5 == 4 and seed > 50:  # the tests name lower seeds for what they reach without this
+            self._add_second_group()
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.seed}, crash_at={self.crash_at})"
@@ -160,6 +164,24 @@ class World(ModelWorld):
         if not ray.listed:
             ray.add()
 
+    def _add_second_group(self) -> None:
+        """Adds machines with another store, or with a backup of the stopped group, restored while that was away."""
+        ray, rng, model = self.ray, self.rng, self.model
+        if model.groups and self.options.archive is None and rng.random() < 0.5:
+            (source,), machines = model.groups.values(), [ray.add()]
+            directory = machines[0].disk[0] = model.new_directory(MemberId(0), machines[0])
+            restored = model.add_restored(source, directory, self.options.members)
+            directory.extra_entries = -5
+            restored.annotate(Annotations(settings={"replace_after_s": math.inf}))
+        else:
+            machines = [ray.add() for _ in range(self.options.members)]
+            other = model.add_group(machines, replace(self.options, archive=None))
+            other.annotate(Annotations(settings={"replace_after_s": math.inf}))
+        away = rng.choice((0.0, 0.5, 1.0))
+        for machine in machines:
+            if rng.random() < away:
+                ray.remove(machine)
+
     def new_observer(self) -> StartObserver:
         return StartObserver(self)
 
@@ -181,6 +203,7 @@ class World(ModelWorld):
             self.wait(HEALED_S, self._outcome)
         require(outcome := self._outcome(), "the start does not complete", f"{self.ray.keeper.progress()}")
         self.counts[str(outcome)] += 1
+        self._require_exact_deletion()
 
     # -- faults -------------------------------------------------------------------------------------------------------
 
@@ -237,6 +260,27 @@ class World(ModelWorld):
             self._majorities.update(each for each in self.new_groups if 2 * holders[each] > self.options.members)
             require(len(self._majorities) < 2, "two new groups have a majority each")
 
+    def _require_exact_deletion(self) -> None:
+        """Plans a deletion of the group that serves, which must cover its history and nothing else."""
+        ray, model = self.ray, self.model
+        keeper, serving = ray.keeper, model.serving()
+        if keeper.state.phase != phases.SUPERVISING or serving is None:
+            return
+        own = keeper.own_data()
+        store = model.store_of(model.groups[own.genesis.cluster_id])
+        found = [each for machine in ray.listed for each in model.probe(machine, machine.node).found]
+        deleted = own_directories(own, found)
+        for each in (each for each in found if each.genesis):
+            is_own = model.store_of(model.groups[each.genesis.cluster_id]) is store
+            require(is_own or each not in deleted, "a deletion removes another store's directory")
+            source = model.sources.get(model.groups[each.genesis.cluster_id])
+            if self.options.archive is None and source is not None and source.genesis == own.genesis:
+                require(each not in deleted, "a deletion removes the only copy of the store's successor")
+            else:
+                require(not is_own or each in deleted, "a deletion leaves a directory of the store's history")
+            if each.genesis != serving.genesis:
+                self.counts["deletes a replaced cluster" if is_own else "spares another store"] += 1
+
     def _outcome(self) -> str | None:
         if (keeper := self.ray.keeper) is None:
             return None
@@ -246,8 +290,7 @@ class World(ModelWorld):
             require(self.model.archive.restorable in (None, serving.cluster_id), "a superseded cluster is started")
             voters = (actor for actor in self.ray.actors.values() if directory_of(actor) in serving.running.values())
             return keeper.state.began if all(actor.has_server for actor in voters) else None
-        clusters = {each.group.genesis for each in self.model.data()}
-        if sum(not any(supersedes(other, each) for other in clusters - {each}) for each in clusters) > 1:
+        if len({self.model.store_of(each.group) for each in self.model.data()}) > 1:
             return "an operator must choose between unrelated clusters"
         return None
 

@@ -216,11 +216,10 @@ class Checks:
         is_voter = directory and self._world.group.in_force.configuration.is_voter(directory.directory_id)
         require(not is_voter, "the keeper stops a voter")
 
-    def before_quarantine(self, directory: Directory, *, permanently: bool) -> None:
+    def before_quarantine(self, directory: Directory) -> None:
         self._world.counts["quarantine"] += 1
         for log in (self._world.group.committed, self._world.group.in_force):
             require(not log.configuration.is_voter(directory.directory_id), "a voter's directory is quarantined")
-        require(permanently or not directory.is_retired, "a later replacement would delete a bad disk's directory")
 
     def before_probing(self, nodes: Sequence[RayNode]) -> None:
         used = {actor.machine for actor in self._ray.actors.values()}

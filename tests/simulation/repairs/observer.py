@@ -68,8 +68,8 @@ class RepairObserver(ModelObserver):
                 world.trace(f"keeper: ends member {member_id}")
                 if is_current and (actor := self.keeper.actors.handles[member_id]) not in world.old_actors:
                     checks.before_ending(actor)
-            case "quarantine", _, found, permanently if self.is_reconciling:
-                checks.before_quarantine(world.model.directories[found.directory_id], permanently=permanently)
+            case "quarantine", _, found if self.is_reconciling:
+                checks.before_quarantine(world.model.directories[found.directory_id])
             case "preflight", nodes if self.is_reconciling:
                 checks.before_using_disks(map(world.ray.machine_of, nodes))
             case "close", actor if self.is_reconciling:

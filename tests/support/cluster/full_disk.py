@@ -1,4 +1,4 @@
-"""Scenario: another program keeps a store's disk full, and deletes its files.
+"""Scenario: another program keeps a store's disk full, and deletes its files. Or quarantined directories fill it.
 
 test_full_disk.py runs this script. It has its own mount namespace, in which its argument is a small disk.
 """
@@ -20,6 +20,7 @@ import ray
 from raft_actors import kv
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError, StorageError
+from raft_actors.kv.cli import doctor
 from raft_actors.network.names import NAMESPACE, peer_name
 from tests.support.cluster.lost_files import errors_of
 from tests.support.cluster.three_nodes import Nodes
@@ -99,10 +100,32 @@ def survive(pattern: str, disk: Path, members: int) -> None:
     kv.shutdown(NAME)
 
 
+def add_a_member_beside_quarantines(disk: Path) -> None:
+    """The state fits on the disk once more only after the quarantined directory is deleted."""
+    store = kv.start(NAME, members=1, data_dir=str(disk), config=CONFIG, start_timeout_s=None)
+    for number in range(6):
+        store.put(f"key/{number}", os.urandom(500_000), timeout_s=None)
+    ray.get(ray.get_actor(peer_name(NAME, MemberId(0)), namespace=NAMESPACE).save_snapshot.remote())
+    (quarantined := disk / NAME / "1.aside-0123456789abcdef").mkdir()
+    (quarantined / "data").write_bytes(bytes(shutil.disk_usage(disk).free - 2_500_000))
+
+    def follow_the_advice(line: str) -> None:
+        if "lists any quarantined directories" in line and quarantined.exists():
+            assert any(str(quarantined) in risk for risk in doctor.examine(NAME, 120).risks)
+            shutil.rmtree(quarantined)
+
+    kv.membership(NAME).add(on_progress=follow_the_advice, timeout_s=120)
+    assert not quarantined.exists()
+    kv.shutdown(NAME)
+
+
 def main(disk: Path, pattern: str, members: int) -> None:
     nodes = Nodes(disk, ("a",), forks=True)
     try:
-        survive(pattern, disk, members)
+        if pattern == "quarantines":
+            add_a_member_beside_quarantines(disk)
+        else:
+            survive(pattern, disk, members)
     finally:
         nodes.close()
 

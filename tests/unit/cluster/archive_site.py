@@ -115,11 +115,9 @@ class Site(RestorerPorts):
         if self.steps_left == -1:
             raise Died
 
-    def quarantine(self, _: RayNode, found: FoundDirectory, *, permanently: bool) -> str | None:
+    def quarantine(self, _: RayNode, found: FoundDirectory) -> str | None:
         self.step()
-        return quarantine(
-            found.path, group="g", member_id=FIRST, directory_id=found.directory_id, permanently=permanently
-        )
+        return quarantine(found.path, group="g", member_id=FIRST, directory_id=found.directory_id)
 
     def start(self, maker: str = "keeper", **others: Any) -> InProcess:
         start = InProcess(self, self.options(**others), maker)

@@ -12,7 +12,7 @@ from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.settings.attachment import require_same_archive
 from raft_actors.config import ArchiveOptions
-from raft_actors.core.entries import Configuration, Member
+from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import EntryId, MemberId
 from raft_actors.errors import ConfigError
 from raft_actors.storage import directory
@@ -86,7 +86,8 @@ def found_on_a_node(keeper, archives):
 def test_only_a_complete_start_is_not_checked_again_by_the_next_process_of_its_keeper(has_started):
     crashed = KeeperOnFakes(options_of(1))
     if has_started:
-        crashed.ports.records.write_start()
+        one = Configuration(members=(Member(member_id=MemberId(0), directory_id=directory_id(0), voter=True),))
+        crashed.ports.records.write_start(Genesis(cluster_id=bytes(16), group="g", configuration=one, settings=b""))
     keeper = KeeperOnFakes(options_of(1), crashed.ports)
     found_on_a_node(keeper, {0: A})
     assert isinstance(keeper.try_check(), ConfigError) is not has_started

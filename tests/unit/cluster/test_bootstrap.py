@@ -187,7 +187,7 @@ def test_members_that_lost_their_directories_together_make_no_new_group(monkeypa
 def test_a_restarted_keeper_creates_no_group_after_a_recorded_start() -> None:
     """A replacement that is still empty has kept its node, so the members' nodes do not show that a group existed."""
     keeper = KeeperWithFakeMembers({each: empty(each, 1) for each in MEMBERS})
-    keeper.ports.records.write_start()
+    keeper.ports.records.write_start(decode_genesis(ALL))
     surveyor, shown = keeper.context.surveyor, []
     survey = surveyor.survey_again
     surveyor.survey_again = lambda answers: shown.extend(keeper.progress()["waiting_for"].values()) or survey(answers)
@@ -301,7 +301,7 @@ def test_a_restarted_keeper_does_not_hold_its_group_to_the_members_of_its_start(
 ) -> None:
     """Members were added since, and all actors are gone."""
     keeper = KeeperWithFakeMembers(dict.fromkeys(MEMBERS), expected={"members": 2})
-    keeper.ports.records.write_start()
+    keeper.ports.records.write_start(decode_genesis(ALL))
     keeper.actors.listed = ActorList()
     keeper.directories_found = {number: directory_id(number) for number in MEMBERS}
     monkeypatch.setattr(keeper.ports.nodes, "read_contents", lambda *_: pytest.fail("the data is judged again"))

@@ -20,9 +20,9 @@ from raft_actors.cluster.keeper.supervisor import SHUTTING_DOWN
 from raft_actors.cluster.members.descriptions import SILENT
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
 from raft_actors.config import ArchiveOptions
-from raft_actors.core.types import GENESIS_ID, LogIndex, MemberId
+from raft_actors.core.entries import Configuration, Genesis, Member
+from raft_actors.core.types import MemberId
 from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ConfigError, NotFound, StartFailed
-from raft_actors.storage.inspection import DirectoryContent
 from raft_actors.storage.wal import FileStorage
 from tests.support.cluster.options import options_of
 from tests.support.storage.disks import directory_id
@@ -187,7 +187,7 @@ def shown_during_a_check(keeper: KeeperOnFakes, *fields: str) -> list[tuple[Any,
     return [values for values, _ in groupby(tuple(each[name] for name in fields) for each in shown)]
 
 
-@pytest.mark.parametrize("failing", [None, "read_cluster", "read_settings", "has_start"])
+@pytest.mark.parametrize("failing", [None, "read_cluster", "read_settings", "read_start"])
 def test_a_restarted_keeper_does_not_show_a_completed_recovery_as_running(failing: str | None) -> None:
     """A `start` that sees the phase of a recovery returns "recovered", and warns of the recovery's loss."""
     keeper, _ = archived(replace(RECOVERY, loss="writes were lost last week", is_complete=True))
@@ -213,16 +213,21 @@ def test_a_member_is_said_to_wait_for_ray_only_once_it_has_been_created() -> Non
     assert "Ray has not started the member" in working.state.waiting_for[FIRST]
 
 
+def genesis_with_id(cluster_id: bytes) -> Genesis:
+    members = (Member(member_id=FIRST, directory_id=directory_id(0), voter=True),)
+    return Genesis(cluster_id=cluster_id, group="g", configuration=Configuration(members=members), settings=b"")
+
+
 @pytest.mark.parametrize(("cluster", "is_opened"), [("restored", True), ("replaced", False)])
 def test_an_interrupted_restore_opens_no_directory_of_another_cluster(cluster: str, is_opened: bool) -> None:
     """The restored member waits for its dead node, and another node brings a directory."""
     keeper, _ = archived()
     waiting = ActorState(state="RESTARTING", node_id="dead", pin=pin_to_address("dead"))
     keeper.actors.listed = ActorList(members=frozenset({FIRST}), misplaced={FIRST: [waiting]})
-    keeper.ports.records.write_cluster("restored")
-    found = FoundDirectory(member_id=FIRST, directory_id=directory_id(0), empty=False, path="/data")
+    keeper.ports.records.write_cluster(b"restored".hex())
+    genesis = genesis_with_id(cluster.encode())
+    found = FoundDirectory(member_id=FIRST, directory_id=directory_id(0), empty=False, path="/data", genesis=genesis)
     keeper.nodes.reports = [replace(HEALTHY, found=(found,))]
-    keeper.nodes.content = DirectoryContent(cluster=cluster, last=GENESIS_ID, snapshot_index=LogIndex(0), stopped=None)
     keeper.check()
     assert keeper.actors.made == ([FIRST] if is_opened else [])
 
@@ -269,7 +274,7 @@ class TestAShutdown:
         keeper = with_an_empty_member(plain(), nodes=[replace(NODE, draining=True)])
         del keeper.context.reconcile
         keeper.context.reconciler.reconcile = raises(AssertionError("a member may be moved"))
-        keeper.state.has_seen_majority = True
+        keeper.state.has_seen_majority, keeper.state.genesis = True, genesis_with_id(bytes(16))
         keeper._begin_to_stop()
         keeper.check()
         assert keeper.actors.evacuated == []

@@ -14,7 +14,7 @@ from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import MemberId
-from raft_actors.protocol.entries import encode_configuration, encode_genesis
+from raft_actors.protocol.entries import decode_genesis, encode_configuration, encode_genesis
 from raft_actors.storage.wal import FileStorage
 from tests.support.cluster.options import options_of
 from tests.support.storage.disks import directory_id
@@ -34,7 +34,7 @@ class Scene:
     def __init__(self, running: int, **options: Any) -> None:
         self.running, self.options = running, options_of(3, **options)
         self.keeper = KeeperOnFakes(self.options)
-        self.keeper.ports.records.write_start()
+        self.keeper.ports.records.write_start(decode_genesis(GENESIS))
         self.free: dict[str, tuple[FoundDirectory, ...]] = {"idle": ()}
         self.said: dict[str, Any] = {"state": "running", "genesis": GENESIS, "configuration": None, "error": None}
         self.said["server_index"] = 0

@@ -188,11 +188,11 @@ class TestOnceAndOnlyOnce:
 
 
 def test_a_replacement_lets_the_keeper_repair_disks_again() -> None:
-    used_up = Annotations(disk_repairs=DiskRepairs(times_s=(1, 2, 3), retired=("01234567",)))
+    used_up = Annotations(disk_repairs=DiskRepairs(times_s=(1, 2, 3)))
     leader = three()
     leader.members = replace(leader.members, annotations=used_up.as_change().annotations)
     leader.replace(1)
-    assert Annotations.decode(leader.members.annotations).disk_repairs == DiskRepairs(retired=("01234567",))
+    assert Annotations.decode(leader.members.annotations).disk_repairs == DiskRepairs()
 
 
 class TestConcurrentChanges:

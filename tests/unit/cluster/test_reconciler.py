@@ -89,7 +89,7 @@ class FakeGroup:
         self.fresh += 1
         self.disks[self.where[member_id].node_id, member_id] = directory_id(member_id, self.fresh)
 
-    def quarantine(self, node: RayNode, found: FoundDirectory, *, permanently: bool) -> str:
+    def quarantine(self, node: RayNode, found: FoundDirectory) -> str:
         del self.disks[node.node_id, found.member_id]
         return "aside"
 

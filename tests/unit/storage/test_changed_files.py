@@ -22,7 +22,7 @@ from raft_actors.errors import DirectoryLocked, LogDamaged, SnapshotDamaged, Sna
 from raft_actors.storage import lost_files
 from raft_actors.storage.directory import COUNTS, read_restorable_mark, write_restorable_mark
 from raft_actors.storage.files import Files, FileStatus
-from raft_actors.storage.inspection import delete_beside, quarantine
+from raft_actors.storage.inspection import quarantine
 from raft_actors.storage.wal import FileStorage
 from tests.support.storage.faulty_files import PATH, FaultyFiles, MachineStopped, everything, nothing, some
 from tests.support.storage.logs import GENESIS, GROUP, MEMBER, OTHER, append, command, meta, take_snapshot, vote
@@ -287,14 +287,11 @@ class TestTheWholeDirectory:
             with suppress(LogDamaged), closing(open_log(image / "member")) as storage:
                 assert storage.recovered.last.index >= 3
 
-    @pytest.mark.parametrize(
-        "cure", [partial(quarantine, group=GROUP, member_id=MEMBER, directory_id=None), delete_beside]
-    )
-    def test_a_replacement_or_a_deletion_clears_what_such_a_crash_has_left(self, place: Path, cure: Change) -> None:
+    def test_a_replacement_clears_what_such_a_crash_has_left(self, place: Path) -> None:
         place.with_name("member.recreating").mkdir(parents=True)
         with pytest.raises(LogDamaged, match=r"member replace.*delete_data=True"):
             open_log(place)
-        cure(str(place))
+        quarantine(str(place), group=GROUP, member_id=MEMBER, directory_id=None)
         open_log(place).close()
 
     @pytest.mark.linux

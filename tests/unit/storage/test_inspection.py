@@ -6,23 +6,19 @@ The files are real.
 from __future__ import annotations
 
 import shutil
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from raft_actors.cluster.caller import shutdown
 from raft_actors.core.effects import HardState, Record
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import DirectoryLocked, StorageFailed
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import (
-    delete_beside,
     delete_directory,
     holds_anything,
     inode_of,
-    member_path,
+    is_recovery_interrupted,
     peek_identity,
     quarantine,
 )
@@ -181,13 +177,12 @@ class TestQuarantine:
         assert again.recovered.entries == (command(2, 1),)
         again.close()
 
-    @pytest.mark.parametrize("permanently", [False, True])
     @pytest.mark.parametrize("then", ["nothing", "parent renamed", "moved", "deleted"])
-    def test_a_zombie_does_not_return_to_its_free_path(self, tmp_path: Path, permanently: bool, then: str) -> None:
+    def test_a_zombie_does_not_return_to_its_free_path(self, tmp_path: Path, then: str) -> None:
         place = tmp_path / "store" / "0"
         zombie = open_at(place)
         mine = zombie.recovered.incarnation.directory_id
-        aside = quarantine(str(place), group=GROUP, member_id=MEMBER, directory_id=mine, permanently=permanently)
+        aside = quarantine(str(place), group=GROUP, member_id=MEMBER, directory_id=mine)
         if then == "parent renamed":
             place.parent.rename(tmp_path / "other")
         assert "it was quarantined" in zombie.check_files().why
@@ -200,42 +195,25 @@ class TestQuarantine:
         zombie.close()
         assert not place.exists()
 
-    def test_only_one_quarantined_directory_is_kept(self, place: Path) -> None:
+    def test_every_quarantined_directory_is_kept(self, place: Path) -> None:
+        kept = {}
         for _ in range(3):
             storage = open_at(place)
             storage.close()
             mine = storage.recovered.incarnation.directory_id
-            assert quarantine(str(place), group=GROUP, member_id=MEMBER, directory_id=mine) is not None
-        assert [path.name for path in place.parent.iterdir()] == [place.name + ".aside"]
-        delete_beside(str(place))
-        delete_beside(str(place))
-        assert not place.parent.exists()
+            kept[quarantine(str(place), group=GROUP, member_id=MEMBER, directory_id=mine)] = mine
+        assert len(kept) == 3
+        assert {path: peek_identity(path, group=GROUP, member_id=MEMBER) for path in kept} == kept
 
-
-def test_nodes_that_share_a_disk_delete_a_store_without_a_failure(tmp_path):
-    delete_here = shutdown._delete_here._function
-    with ThreadPoolExecutor(3) as nodes:
-        for _ in range(20):
-            for member in range(3):
-                path = member_path(str(tmp_path), GROUP, member)
-                options = {"segment_bytes_max": 1 << 20, "allow_unsafe_data_dir": True}
-                FileStorage.open(path, group=GROUP, member_id=member, **options).close()
-            assert list(nodes.map(delete_here, [str(tmp_path)] * 3, [GROUP] * 3)) == [[]] * 3
-            assert list(tmp_path.iterdir()) == []
-
-
-def test_a_node_looks_for_directories_only_while_no_other_deletes_them(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The test above meets the race only by luck."""
-    Path(member_path(str(tmp_path), GROUP, MEMBER)).parent.mkdir()
-    both = threading.Barrier(2, timeout=0.2)
-
-    def no_directories(*_: object) -> list[MemberId]:
-        with pytest.raises(threading.BrokenBarrierError):
-            both.wait()
-        return []
-
-    monkeypatch.setattr(shutdown, "member_directories", no_directories)
-    with ThreadPoolExecutor(2) as nodes:
-        assert list(nodes.map(shutdown._delete_here._function, [str(tmp_path)] * 2, [GROUP] * 2)) == [[], []]
+    @pytest.mark.parametrize("made_by", ["another quarantine", "the recovery", "a recovery of release 4.0"])
+    def test_only_a_recoverys_own_quarantine_shows_that_it_was_interrupted(self, place: Path, made_by: str) -> None:
+        staged = place.with_name(place.name + ".founding")
+        for path in (place, staged):
+            open_at(path).close()
+        if made_by == "a recovery of release 4.0":
+            place.rename(place.with_name(place.name + ".aside"))
+        else:
+            mine = peek_identity(str(place), group=GROUP, member_id=MEMBER)
+            successor = str(staged) if made_by == "the recovery" else None
+            quarantine(str(place), group=GROUP, member_id=MEMBER, directory_id=mine, successor=successor)
+        assert is_recovery_interrupted(str(place), group=GROUP, member_id=MEMBER) == (made_by != "another quarantine")

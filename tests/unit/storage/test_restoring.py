@@ -25,13 +25,7 @@ from raft_actors.errors import RecoveryRejected, StorageError
 from raft_actors.peer.engine import restored_state
 from raft_actors.protocol.entries import successor_cluster_id, supersedes
 from raft_actors.storage.files import Files
-from raft_actors.storage.inspection import (
-    QUARANTINE_SUFFIX,
-    STAGING_SUFFIX,
-    inspect_directory,
-    is_recovery_interrupted,
-    peek_identity,
-)
+from raft_actors.storage.inspection import STAGING_SUFFIX, inspect_directory, is_recovery_interrupted, peek_identity
 from raft_actors.storage.interface import Recovered
 from raft_actors.storage.restoring import RestoreTarget, RestoreWriter, is_restored, rename_into_place
 from raft_actors.storage.wal import FileStorage
@@ -309,12 +303,17 @@ def recover(target: RestoreTarget, sleep: Callable[[float], object] = bool) -> G
             restorer._directory._old.close()
 
 
+def quarantined(target: RestoreTarget) -> list[str]:
+    path = Path(target.path)
+    return [str(each) for each in path.parent.glob(f"{path.name}.aside-*")]
+
+
 class TestRecoveryInPlace:
     def test_the_leases_of_durable_actors_end_before_the_new_directory_is_in_place(self, tmp_path: Path) -> None:
         old_directory(target := target_at(tmp_path))
         waits = []
-        recover(target, lambda seconds: waits.append((seconds, Path(target.path + QUARANTINE_SUFFIX).exists())))
-        assert waits == [(0.15, False)]
+        recover(target, lambda seconds: waits.append((seconds, quarantined(target))))
+        assert waits == [(0.15, [])]
 
     def test_the_new_directory_holds_all_data_of_the_old_one(self, tmp_path: Path) -> None:
         target = target_at(tmp_path)
@@ -322,7 +321,7 @@ class TestRecoveryInPlace:
         genesis = recover(target)
         assert [member.member_id for member in genesis.configuration.members] == [0, 1, 2, 3]
         assert genesis.settings == b"limits"
-        new, old = target.open(target.path), target.open(target.path + QUARANTINE_SUFFIX)
+        new, old = target.open(target.path), target.open(*quarantined(target))
         assert old.recovered.incarnation.directory_id == before
         assert holds(new) == holds(old)
         assert new.recovered.incarnation.directory_id != before
@@ -411,12 +410,12 @@ class TestKilledAtEachStep:
                 except MachineStopped:
                     pass
             there = peek_identity(target.path, group=GROUP, member_id=MEMBER)
-            assert (there is None) == is_recovery_interrupted(target.path)
+            assert (there is None) == is_recovery_interrupted(target.path, group=GROUP, member_id=MEMBER)
             between += there is None
             if there == before:
-                assert not os.path.exists(target.path + QUARANTINE_SUFFIX)
+                assert not quarantined(target)
             else:
-                assert peek_identity(target.path + QUARANTINE_SUFFIX, group=GROUP, member_id=MEMBER) == before
+                assert peek_identity(*quarantined(target), group=GROUP, member_id=MEMBER) == before
             genesis = recover(target)
             storage = target.open(target.path)
             assert storage.recovered.genesis == genesis

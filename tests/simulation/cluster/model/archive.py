@@ -13,10 +13,8 @@ from typing import TYPE_CHECKING
 from raft_actors.archive.starting import Action, LocalData, Survivor
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.restore.decision import Decision
-from raft_actors.core.entries import Configuration, Genesis, Member
-from raft_actors.core.types import EMPTY_SLOT, MemberId
-from raft_actors.errors import BucketUnreachable
-from raft_actors.protocol.entries import successor_cluster_id
+from raft_actors.core.types import MemberId
+from raft_actors.errors import ArchiveRejected, BucketUnreachable
 from tests.simulation.cluster.ray import Machine
 
 if TYPE_CHECKING:
@@ -57,6 +55,9 @@ class ModelRestorer:
         archive = self._archive
         if archive.is_down and is_recovery:
             raise BucketUnreachable("planted")
+        is_foreign = local and not any(data.cluster_id in archive.generations for data in local)
+        if is_foreign and archive.restorable is not None and not is_recovery:
+            raise ArchiveRejected("the archive and the disks hold different stores", name=None)
         decision = Decision(
             action=Action.CREATE,
             cluster_id=None,
@@ -65,6 +66,7 @@ class ModelRestorer:
             needs_flush=True,
             warnings=(),
             members=0,
+            archived=frozenset(archive.generations),
         )
         if resumable := [data for data in local if data.has_majority and archive.is_current(data.cluster_id)]:
             best = max(
@@ -89,15 +91,10 @@ class ModelRestorer:
         return self._decision
 
     def stage(self) -> bytes:
-        """A restored group has one voter. Its other slots are empty."""
-        first, *others = map(MemberId, range(self._decision.members))
-        self._staged = self._model.new_directory(first, self._machine)
-        empty = (Member(member_id=member_id, directory_id=EMPTY_SLOT, voter=False) for member_id in others)
-        members = (Member(member_id=first, directory_id=self._staged.directory_id, voter=True), *empty)
-        cluster_id = successor_cluster_id(self._archive.restorable or b"", "g", members, b"")
-        genesis = Genesis(cluster_id=cluster_id, group="g", configuration=Configuration(members=members), settings=b"")
-        self._model.group_of(genesis).bootstrap(self._staged)
-        return cluster_id
+        model = self._model
+        self._staged = model.new_directory(MemberId(0), self._machine)
+        source = model.groups[self._archive.restorable]
+        return model.add_restored(source, self._staged, self._decision.members).cluster_id
 
     def begin(self, cluster_id: bytes) -> None:
         self._archive.generations.append(cluster_id)

@@ -7,15 +7,16 @@ from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any
 
+from raft_actors.cluster.history import with_lineage
 from raft_actors.cluster.members.actors import MEMBERSHIP_TIMEOUT_S
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.events import ChangeRequested, TransferRequested
-from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
+from raft_actors.core.types import EMPTY_SLOT, DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.peer.disk_faults import STUCK_S
 from raft_actors.peer.membership import Membership
-from raft_actors.protocol.entries import cluster_id_of, decode_genesis, encode_configuration
+from raft_actors.protocol.entries import cluster_id_of, decode_genesis, encode_configuration, successor_cluster_id
 from raft_actors.storage.inspection import DirectoryContent
 from tests.simulation.cluster.model.archive import Archive, ModelRestorer
 from tests.simulation.cluster.model.group import COMMIT_INDEX, Directory, Group
@@ -128,6 +129,8 @@ class Model:
         self.archive = archive
         self.groups: dict[bytes, Group] = {}
         """By cluster id."""
+        self.sources: dict[Group, Group] = {}
+        """For each restored group, the group whose state it began from."""
         self.directories: dict[DirectoryId, Directory] = {}
         """Every directory that has ever existed. Of two copies, the one that was opened last."""
         self.nearly_full: set[Machine] = set()
@@ -164,6 +167,26 @@ class Model:
             self.archive.generations, self.archive.restorable = [cluster_id], cluster_id
         return group
 
+    def store_of(self, group: Group) -> Group:
+        """Returns the first group of this group's history."""
+        return self.store_of(self.sources[group]) if group in self.sources else group
+
+    def add_restored(self, source: Group, directory: Directory, size: int) -> Group:
+        """Restores `source` into the directory, as member 0 of `size`. The other slots are empty."""
+        empty = (Member(member_id=MemberId(each), directory_id=EMPTY_SLOT, voter=False) for each in range(1, size))
+        members = (Member(member_id=directory.member_id, directory_id=directory.directory_id, voter=True), *empty)
+        annotations = with_lineage(b"", source.genesis)
+        genesis = Genesis(
+            cluster_id=successor_cluster_id(source.cluster_id, "g", members, b""),
+            group="g",
+            configuration=Configuration(members=members, annotations=annotations),
+            settings=b"",
+        )
+        group = self.group_of(genesis)
+        group.bootstrap(directory)
+        self.sources[group] = source
+        return group
+
     def data(self) -> Iterator[Directory]:
         """Yields all directories that are not empty, including those on machines that are down."""
         return (each for machine in self.ray.machines for each in machine.disk.values() if each.group)
@@ -192,6 +215,7 @@ class Model:
                 empty=each.group is None,
                 path=f"/data/g/{member_id}",
                 inode=f"{node.node_id} {member_id}",
+                genesis=each.group and each.group.genesis,
                 fits_twice=machine not in self.nearly_full,
             )
             for member_id, each in sorted(machine.disk.items())
@@ -215,7 +239,7 @@ class Model:
     def read_settings(self, machine: Machine, found: FoundDirectory) -> None:
         """The modelled application has no settings."""
 
-    def quarantine(self, machine: Machine, found: FoundDirectory, permanently: bool) -> str | None:
+    def quarantine(self, machine: Machine, found: FoundDirectory) -> str | None:
         directory = machine.disk.get(found.member_id)
         is_locked = any(actor.peer and actor.peer.directory is directory for actor in self.ray.actors.values())
         if directory is None or directory.directory_id != found.directory_id or is_locked:
