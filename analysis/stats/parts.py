@@ -32,8 +32,8 @@ For the cause, a wait in a queue counts towards the batches or the entry ahead, 
 Lateness counts towards the calls before (lateness.py).
 
 A wait for a core is in whichever part it interrupts, and no clock tells it from that part. So while a machine is
-overloaded (overloads.py), the parts `CPU_BOUND` count towards the cause "overloaded machine". They keep their own
-causes while a fault is in force that was injected to slow them down.
+overloaded (overloads.py), the parts `CPU_BOUND` count towards the cause "overloaded machine", and so does a "client
+queue" with no batch ahead. They keep their own causes while a fault is in force that was injected to slow them down.
 """
 
 from __future__ import annotations
@@ -128,8 +128,8 @@ def explain(run: Run | pd.DataFrame, frame: str = "ops") -> pd.DataFrame:
     `cause` names the largest part, as in "lost calls". But the time that an operation has queued behind another batch
     or log entry counts towards the cause of that batch or entry, and so does the lateness after a slow call.
 
-    While other programs overload a machine, a wait for a core would pass for a slow network or server. The cause is
-    then "overloaded machine", unless an injected fault was slowing the messages or processes.
+    While other programs overload a machine, a wait for a core would pass for a slow network or a queue. The cause
+    is then "overloaded machine", unless an injected fault was slowing the messages or processes.
 
     A span also has `lock_wait_ms`, `barrier_wait_ms`, `queue_wait_ms`, `rate_limit_ms`, `watch_wait_ms`,
     `hand_over_ms`, `conflict_ms` and `own_code_ms`. Overlapping operations count once. Its `cause` follows the same
@@ -399,6 +399,7 @@ def _weights(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame, stalled_ms: A
         shared_ms = (returned_ns[ahead] - np.maximum(invoked_ns[ahead], invoked_ns[waiting])) / 1e6
         pass_on("client queue", waiting, causes[ahead], np.where(has_more_ahead, in_flight_ms[ahead], shared_ms))
         waiting, ahead = waiting[has_more_ahead], ahead_of[ahead[has_more_ahead]]
+    pass_on("client queue", np.flatnonzero(is_overloaded), _POSITIONS[OVERLOADED], math.inf)  # behind no batch
     return weights
 
 

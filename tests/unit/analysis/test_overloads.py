@@ -60,6 +60,13 @@ def test_a_wait_for_a_core_is_not_blamed_on_the_network_but_injected_faults_keep
     assert list(breakdown(run, "when").query("group.str.contains('plain')")["cause"]) == ["overloaded machine"] * 2
 
 
+def test_a_wait_in_the_client_behind_no_batch_may_be_a_wait_for_a_core() -> None:
+    timed = {"queued_us": 90_000, "seeking_us": 0, "lost_us": 0, "server_wait_us": 0, "apply_us": 0}
+    busy = event(4, None, "stall", process="machine", ms=2000)
+    run = run_of([op(at_s, 100, name="get") | timed for at_s in (1, 3)], events=[busy])
+    assert list(analysis.explain(run)["cause"]) == ["client queue", "overloaded machine"]
+
+
 def test_the_intervals_of_each_machine_are_joined() -> None:
     ends = [(2, {}), (3, {"node": "b"}), (4.1, {}), (9, {})]
     run = run_of([op(1, 5)], events=[event(s, None, "stall", process="machine", ms=2000, **of) for s, of in ends])
