@@ -20,8 +20,7 @@ anything left under the temporary name.
 
 There is one exception. If the member's old directory is at the path, that directory is *quarantined* (renamed away)
 between steps 4 and 5. A crash right then leaves nothing at the path, and a complete directory under the temporary name.
-Under `.founding`, the next attempt only renames the complete directory. Under `.restoring`, no later start completes
-the rename, so some writes may exist only in the quarantined directory.
+The next attempt then only renames the complete directory.
 """
 
 from __future__ import annotations

@@ -286,13 +286,27 @@ class ArchiveStart:
     # -- before the members exist -------------------------------------------------------------------------------------
 
     def review(self, reports: Sequence[NodeReport], replaced_cluster: str | None = None) -> Review:
-        """Compares the local data with the archive, and changes neither."""
+        """Compares the local data with the archive. Changes neither, except to complete an interrupted rename."""
         self.abandon()
         self.decision, self.cluster, self.is_pending, self._findings = None, None, False, None
         self.progress = self._waited_for or f"reading {self._uri}"
         self._waited_for = None
         with self._released_on_failure():
+            self._complete_a_rename(reports)
             return self._review(reports, replaced_cluster)
+
+    def _complete_a_rename(self, reports: Sequence[NodeReport]) -> None:
+        """Gives a survivor's copy its name if a crash has followed the survivor's quarantine, and raises `Undecided`.
+
+        The node would otherwise seem to have no data. The generation's record precedes the quarantine, so the archive
+        knows the copy's cluster, and the next review treats the copy like any other directory.
+        """
+        for report in reports:
+            for member_id in report.pending_renames:
+                self._restorer = self._restorers.create(report.node, self._options)
+                self._call("settle", member_id)
+                self._warn(f"an interrupted restore from the data of member {member_id} is completed")
+                raise Undecided("an interrupted restore has left data; comparing that data with the archive")
 
     def _review(self, reports: Sequence[NodeReport], replaced_cluster: str | None) -> Review:
         """Reads the local directories, asks a restorer for its decision (the `preview`), and ends in one of these ways:

@@ -231,10 +231,15 @@ class Restorer:
         if self._own is not None:
             self._own.begin_generation(cluster_id)
 
-    def settle(self) -> str | None:
+    def settle(self, left_by: MemberId | None = None) -> str | None:
         """Renames the staged directory into place. Returns where the member's old directory is quarantined, if any.
 
-        The old group has stopped or lost its quorum by now, so it renews no lease during the wait."""
+        The old group has stopped or lost its quorum by now, so it renews no lease during the wait.
+
+        `left_by`: the member whose directory an interrupted restorer has staged, if that is the one to rename.
+        """
+        if left_by is not None:
+            self._directory = RestoredDirectory(self._options, left_by, RESTORING_SUFFIX)
         self._ports.clock.sleep(ACTOR_LEASE_WAIT_S)
         return self._directory.rename_into_place()
 

@@ -11,11 +11,13 @@ import pytest
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError
+from raft_actors.storage import restoring
 from tests.simulation.archives.cluster import Cluster
 from tests.simulation.archives.conditions import has_traced, until, voter_count
 from tests.simulation.archives.history import History
 from tests.simulation.archives.members import MemberProcess
 from tests.simulation.archives.world import Options, World
+from tests.simulation.cluster.processes import sleep
 
 pytestmark = pytest.mark.cpu_only
 
@@ -60,6 +62,21 @@ class TestALoneDisk:
             assert await cluster.start()
             written = await write_beyond_the_archive(cluster)
             die_but_for(cluster, member_id)
+            assert await cluster.start()
+            assert history_of(cluster).words == written.words
+
+        World(0, RARE_UPLOADS).play(script)
+
+    def test_keeps_its_last_write_if_the_cluster_dies_between_the_two_renames(self) -> None:
+        async def script(world: World) -> None:
+            cluster = world.clusters[0]
+            assert await cluster.start()
+            written = await write_beyond_the_archive(cluster)
+            die_but_for(cluster, 1)
+            with mock.patch.object(restoring, "rename_into_place", side_effect=lambda _: sleep(60)) as rename:
+                cluster.spawn(cluster.start())
+                await until(lambda: rename.called)
+                cluster.die(keeps_disks=True)
             assert await cluster.start()
             assert history_of(cluster).words == written.words
 

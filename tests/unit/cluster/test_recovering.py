@@ -29,6 +29,7 @@ from raft_actors.core.effects import Append, HardState
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ConfigError, RecoveryRejected, StorageFailed
+from raft_actors.storage import restoring
 from raft_actors.storage.directory import write_stopped
 from raft_actors.storage.restoring import RestoreWriter
 from raft_actors.storage.starts import record_start
@@ -202,6 +203,17 @@ class TestTheSteps:
         start = self.start_after_the_wait(site)
         assert f"restored from the data of member 0, which ends at log entry {end} " in start.warnings[0]
         assert (site.content().last.index, len(site.aside())) == (end + 1, 1)
+
+    def test_complete_the_rename_if_the_keeper_dies_after_the_survivors_quarantine(self, site: Site) -> None:
+        end = self.add_survivor(site)
+        with mock.patch.object(restoring, "rename_into_place", side_effect=Died), pytest.raises(Died):
+            self.start_after_the_wait(site)
+        assert not site.reports()[0].found
+        with pytest.raises(Undecided, match="interrupted restore"):
+            self.start_after_the_wait(site)
+        self.start_after_the_wait(site)
+        assert (site.content().last.index, len(site.aside())) == (end + 1, 1)
+        assert site.owner_of_the_directory() == site.path.survey().listing.highest_owner
 
     @pytest.mark.parametrize("gives_up", [True, False])
     def test_of_a_start_leave_the_choice_to_the_user_if_the_survivors_disk_is_full(
