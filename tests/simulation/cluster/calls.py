@@ -45,6 +45,8 @@ UNOBSERVED: Final = _calls(
     restorers="about_this_cluster wait result probe_failure",
 )
 """The other calls that change nothing."""
+OF_FAULTS: Final = "actors.end_faults"
+"""Changes only the fault injector, which these worlds lack. The keeper repeats the call before it fills the slot."""
 EXIT: Final = "nodes.leave"
 """Ends the keeper's process, and so is a crash itself."""
 

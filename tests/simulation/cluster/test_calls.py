@@ -23,7 +23,8 @@ def test_every_method_of_a_port_is_known_to_change_something_or_not() -> None:
         for name, _ in inspect.getmembers(kind, inspect.isfunction)
         if not name.startswith("_")
     ]
-    assert sorted(methods) == sorted([*calls.CHANGING, *calls.QUESTIONS, *calls.UNOBSERVED, calls.EXIT])
+    listed = [*calls.CHANGING, *calls.QUESTIONS, *calls.UNOBSERVED, calls.OF_FAULTS, calls.EXIT]
+    assert sorted(methods) == sorted(listed)
 
 
 def test_every_changing_call_is_a_crash_point_in_some_simulation() -> None:
