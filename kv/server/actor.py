@@ -18,6 +18,7 @@ import os
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from raft_actors.client.operation import ClientSession, Request
@@ -30,6 +31,7 @@ from raft_actors.kv.protocol.requests import Requests, checked_consistency
 from raft_actors.kv.protocol.values import opened
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.server.store_server import TIMEOUT_MS, StoreServer
+from raft_actors.kv.server.wall_clocks import WallClocks
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import NotLeader
 from raft_actors.protocol.batches import ClientId, SessionExpired, encode_batch
@@ -66,13 +68,23 @@ class KVServer(ApplicationActor):
         member_id: MemberId,
         machine: Callable[[bytes], KVMachine],
         limits: HostLimits | None = None,
+        start_id: int = 0,
     ) -> None:
-        super().__init__(group, member_id, machine, limits)
+        super().__init__(group, member_id, machine, limits, start_id)
+        self._server.wall_clocks = WallClocks(start_id) if start_id else None
         self._session = ClientSession(ClientId(os.urandom(16)), opens=0)
         """The session in which the direct calls `put`, `append` and `delete` are submitted."""
 
     def __repr__(self) -> str:
         return f"KVServer({self._member})"
+
+    async def run(self) -> None:
+        if not self._running and (clocks := self._server.wall_clocks) is not None:
+            self._ports.spawn(self._keep_running(partial(clocks.ask_for_ever, self._group)))
+        await super().run()
+
+    async def overdue_key_count(self) -> int:
+        return self._server.store.overdue_key_count()
 
     # -- keys and values -----------------------------------------------------------------------------------------------
 
@@ -175,12 +187,15 @@ class KVServer(ApplicationActor):
 
     @staticmethod
     def first_commands(succession: Succession | None) -> list[bytes]:
-        """Returns the `Skip` commands with which a store continues from an earlier state, as after a restore. They end
-        all leases, and raise the write number so that no version is used twice."""
+        """Returns the commands with which a store continues from an earlier state, as after a restore. They end all
+        leases, and raise the write number so that no version is used twice. Unless the store was only stopped, they
+        also let its keys keep the time that they had left."""
+        keep_time_left = commands.encode_clock(commands.NO_READING)
         if succession is None:
-            return [commands.encode_skip(time.time_ns() // 1000, from_a_state=True)]
+            return [commands.encode_skip(time.time_ns() // 1000, from_a_state=True), keep_time_left]
         pause_ms = commands.PAUSE_MS if succession.has_survivors else 0
-        return commands.encode_skips_beyond(succession.floor_us, succession.generations, pause_ms=pause_ms)
+        skips = commands.encode_skips_beyond(succession.floor_us, succession.generations, pause_ms=pause_ms)
+        return skips if succession.is_newest_state else [*skips, keep_time_left]
 
     @staticmethod
     def hosts_own_class() -> bool:

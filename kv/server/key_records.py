@@ -16,7 +16,7 @@ Record: TypeAlias = bytes | Rope
 """`HEAD` and the encoded value, if that is shorter than `LONG_BYTES`; else a `Rope`."""
 
 HEAD: Final = Struct("<QQQ")
-"""Version, lease (0: none), log time of the expiry in ms (0: none)."""
+"""Version, lease (0: none), the expiry in ms on the key's clock (key_clock.py; 0: none)."""
 BODY_AT: Final = HEAD.size + 1
 """Where a value begins in a packed record, after the byte for its kind."""
 LONG_BYTES: Final = 1024
@@ -31,7 +31,7 @@ class Block(NamedTuple):
     leased: list[tuple[bytes, int]]
     """The keys that have a lease, each with it."""
     expiring: list[tuple[bytes, int]]
-    """The keys that expire, each with that log time."""
+    """The keys that expire, each with its expiry."""
 
 
 def make_record(value: bytes, version: int, lease_id: int = 0, expires_ms: int = 0) -> Record:

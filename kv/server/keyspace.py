@@ -25,6 +25,8 @@ from raft_actors.kv.errors import HISTORY_GONE, STORE_FULL
 from raft_actors.kv.protocol.encoded import INTERNAL, Rope
 from raft_actors.kv.protocol.watch import WAIT_QUEUE, Kind
 from raft_actors.kv.server.change_log import ChangeLog, Watched
+from raft_actors.kv.server.expiries import Expiries
+from raft_actors.kv.server.key_clock import KeyClock
 from raft_actors.kv.server.key_records import (
     BODY_AT,
     HEAD,
@@ -57,7 +59,6 @@ STEP_WORK_MAX: Final = 10_000
 """The work of one step of `delete_prefix`, in the unit of `_work`."""
 WORK_BYTES: Final = 4096
 """Hashing or freeing this many bytes takes about as long as removing a small key."""
-_TIME_BYTES: Final = 8
 _PUT: Final = Kind.PUT.value
 """`Kind.PUT` as a plain int, so that the garbage collector ignores the change that holds it."""
 
@@ -70,7 +71,9 @@ def counted_bytes(key_bytes: int, body_bytes: int, *, expires: bool = False) -> 
 class Keyspace:
     """Values by key. Used by one thread at a time."""
 
-    def __init__(self, leases: LeaseTable, write_count: int = 0, blocks: Iterable[Block] = ()) -> None:
+    def __init__(
+        self, leases: LeaseTable, write_count: int = 0, blocks: Iterable[Block] = (), clock: KeyClock | None = None
+    ) -> None:
         """`blocks` must be in key order, and their leases in `leases`. Registers each leased key with its lease."""
         self.records: Final[dict[bytes, Record]] = {}
         self.write_count = write_count
@@ -80,9 +83,8 @@ class Keyspace:
         self.size_bytes_max = STATE_BYTES_LARGEST
         """The quota, which the machine sets."""
         self._leases = leases
-        expiries = sorted(chain.from_iterable(map(self._load, blocks)))
-        self._expiries: Final = SortedKeys(expiries)
-        """One entry for each key that expires, the earliest first. A write or a removal takes the key's entry out."""
+        self.expiries: Final = Expiries(clock or KeyClock(), chain.from_iterable(map(self._load, blocks)))
+        """The keys that expire, and their clock. A write or a removal takes the key's entry out."""
         self.order: Final = SortedKeys(list(self.records))
         """All keys, ascending."""
         self._changes = ChangeLog(write_count)
@@ -92,8 +94,8 @@ class Keyspace:
         self._frozen: list[ReferenceType[Frozen[Record]]] = []
         """Weak references to the snapshots being read; some may be dead."""
 
-    def _load(self, block: Block) -> list[bytes]:
-        """Adds the keys of a snapshot's block. Returns their entries for the index of expiries."""
+    def _load(self, block: Block) -> list[tuple[bytes, int]]:
+        """Adds the keys of a snapshot's block. Returns those that expire, each with its expiry."""
         self.records.update(zip(block.keys, block.records, strict=True))
         # The sum of `counted_bytes` over the block, without a call for each key. A packed record is `BODY_AT` + body.
         self.size_bytes += len(block.keys) * (KEY_OVERHEAD_BYTES - BODY_AT) + sum(map(len, block.keys + block.records))
@@ -102,7 +104,7 @@ class Keyspace:
         for key, lease_id in block.leased:
             self._leases.move(key, 0, lease_id)
         self.size_bytes += sum(EXPIRY_OVERHEAD_BYTES + len(key) for key, _ in block.expiring)
-        return [_expiry(key, expires_ms) for key, expires_ms in block.expiring]
+        return block.expiring
 
     def next_number(self) -> int:
         """Assigns a number to a write that changes no key."""
@@ -152,7 +154,10 @@ class Keyspace:
     # -- changing ---------------------------------------------------------------------------------------------------
 
     def write(self, key: bytes, value: bytes, lease_id: int = 0, expires_ms: int = 0) -> int:
-        """Stores the encoded value. Returns the number of this write, which is the key's new version."""
+        """Stores the encoded value. Returns the number of this write, which is the key's new version.
+
+        `expires_ms` is a time on the key's own clock (key_clock.py); 0: never.
+        """
         if self._frozen:
             self._before_change(key)
         version = self.write_count = self.write_count + 1
@@ -167,7 +172,7 @@ class Keyspace:
             if expires_before_ms:
                 self._remove_expiry(key, expires_before_ms)
         if expires_ms:
-            self._expiries.add(_expiry(key, expires_ms))
+            self.expiries.add(key, expires_ms)
             self.size_bytes += EXPIRY_OVERHEAD_BYTES + len(key)
         if lease_id or lease_before:
             self._leases.move(key, lease_before, lease_id)
@@ -239,20 +244,19 @@ class Keyspace:
     @property
     def next_due_ms(self) -> int | None:
         """Log time at which the next key expires; None: no key does."""
-        entry = self._expiries.first()
-        return None if entry is None else int.from_bytes(entry[:_TIME_BYTES], "big")
+        first = self.expiries.first()
+        return None if first is None else max(0, first[0])
 
     def expire(self, now_ms: int, budget: int) -> None:
         """Removes the keys that are due, the longest overdue first, until `budget` units of `_work` are used up."""
-        not_due = _expiry(b"", now_ms + 1)
-        while budget > 0 and (entry := self._expiries.first()) is not None and entry < not_due:
-            key = entry[_TIME_BYTES:]
+        while budget > 0 and (first := self.expiries.first()) is not None and first[0] <= now_ms:
+            key = first[1]
             *_, body_bytes = read_numbers(self.records[key])
             budget -= _work(key, body_bytes)
             self.remove(key, Kind.EXPIRED)
 
     def _remove_expiry(self, key: bytes, expires_ms: int) -> None:
-        self._expiries.remove(_expiry(key, expires_ms))
+        self.expiries.remove(key, expires_ms)
         self.size_bytes -= EXPIRY_OVERHEAD_BYTES + len(key)
 
     def _keep_replaced(self, past: Past, key: bytes, before: Record | None) -> None:
@@ -350,8 +354,3 @@ class Keyspace:
 def _work(key: bytes, body_bytes: int) -> int:
     """Returns the cost of removing the key, which counts against a budget of work: 1 for a small key."""
     return 1 + (len(key) + body_bytes) // WORK_BYTES
-
-
-def _expiry(key: bytes, expires_ms: int) -> bytes:
-    """Returns the key's entry in the index of expiries. Entries sort by time, then by key."""
-    return expires_ms.to_bytes(_TIME_BYTES, "big") + key

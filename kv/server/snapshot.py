@@ -3,7 +3,8 @@
 A snapshot is a flat stream of msgpack fields: limits, counters, leases and rate limiters, then each key with its
 *record* (value, version, lease and expiry). `KVMachine` uses this file, and so does `raft-kv dump`.
 
-    header          format, limits, write count, log time, end of the pause, numbers of leases, limiters and keys
+    format          its name; in format 5 also the fields of the `KeyClock`
+    header          limits, write count, log time, end of the pause, numbers of leases, limiters and keys
     each lease      id, TTL, deadline, holder, wait queue, permits, rank or flags, cohort (see `LeaseRow`)
     each limiter    name, and its packed settings, level and time
     each key        key, record (key_records.py); in ascending order
@@ -36,6 +37,7 @@ from raft_actors.kv.protocol.encoded import (
     unpack,
 )
 from raft_actors.kv.protocol.leases import BARRIER
+from raft_actors.kv.server.key_clock import STOPPED_MS_MAX, KeyClock
 from raft_actors.kv.server.key_records import BODY_AT, HEAD, Block, Record, record_parts
 from raft_actors.kv.server.leases import LEASES_MAX, LeaseRow
 from raft_actors.kv.server.names import parse_settings
@@ -44,7 +46,9 @@ from raft_actors.kv.server.rate_limits import LIMITERS_MAX, TokenBucket, parse_o
 from raft_actors.protocol.codec import FieldReader, Malformed, bytes_head, pack_byte_fields
 from raft_actors.server.frozen import BLOCK_KEYS_MAX
 
-SNAPSHOT_FORMAT: Final = "raft-actors kv 4"
+SNAPSHOT_FORMAT: Final = "raft-actors kv 5"
+FORMAT_WITHOUT_CLOCK: Final = "raft-actors kv 4"
+"""Of a state whose log has had no reading of the wall clock, which includes every state up to release 4.0."""
 FRAGMENT_BYTES_MAX: Final = 256 * 1024
 """Most bytes of keys and records that are packed in one step."""
 HOLDS_OR_CONFIRMED: Final = 1
@@ -57,6 +61,7 @@ first flag means "holds" at a lock or semaphore, and "has confirmed" at a barrie
 class SnapshotContent:
     """The content of a snapshot of the store."""
 
+    key_clock: KeyClock
     limits: Limits
     write_count: int
     now_ms: int
@@ -75,11 +80,14 @@ def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
     snapshot_format = reader.read(str)
     if not snapshot_format.startswith("raft-actors kv "):
         raise Malformed("the header is not one of this store")
-    if snapshot_format != SNAPSHOT_FORMAT:
+    if snapshot_format not in (SNAPSHOT_FORMAT, FORMAT_WITHOUT_CLOCK):
         raise IncompatibleVersion(
             f"the snapshot has format {snapshot_format!r} and this process knows {SNAPSHOT_FORMAT!r}: "
             "use the version of raft-actors that wrote it"
         )
+    key_clock = KeyClock()
+    if snapshot_format == SNAPSHOT_FORMAT:
+        key_clock = KeyClock(*map(reader.read_count, (STOPPED_MS_MAX, INT64_MAX, INT64_MAX, INT64_MAX)))
     try:
         limits = decode_settings(reader.read(bytes))
     except ConfigError as broken:
@@ -92,6 +100,7 @@ def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
     if any(before.lease_id >= after.lease_id for before, after in pairwise(leases)):
         raise Malformed("the leases are not in order")
     return SnapshotContent(
+        key_clock=key_clock,
         limits=limits,
         write_count=write_count,
         now_ms=now_ms,
@@ -100,6 +109,11 @@ def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
         rates=[_read_bucket(reader) for _ in range(rate_count)],
         blocks=_read_blocks(reader, write_count, {lease.lease_id for lease in leases}, key_count),
     )
+
+
+def format_fields(clock: KeyClock) -> tuple[str | int, ...]:
+    """Returns a snapshot's first fields."""
+    return (SNAPSHOT_FORMAT, *clock) if any(clock) else (FORMAT_WITHOUT_CLOCK,)
 
 
 def lease_fields(row: LeaseRow) -> tuple[int | bytes, ...]:

@@ -1,13 +1,13 @@
 """`StoreServer`: what a member's server decides for the key-value store, beyond what it does for any state machine.
 
-It serves watches (change_log.py), and gives a new store its first write number. The Ray actor (actor.py) and a
-simulation run the same class.
+It serves watches (change_log.py), gives a new store its first write number, and logs the wall clock's readings. The Ray
+actor (actor.py) and a simulation run the same class.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, cast
 
 from raft_actors.common.failures import Failures
@@ -18,12 +18,13 @@ from raft_actors.kv.protocol import commands
 from raft_actors.kv.protocol.watch import HOLD_MS, encode_answer
 from raft_actors.kv.server.change_log import Watched, Watchers
 from raft_actors.kv.server.machine import KVMachine
-from raft_actors.protocol.application_messages import Apply, ApplyAnswer, ArchiveState
+from raft_actors.kv.server.wall_clocks import WallClocks
+from raft_actors.protocol.application_messages import Apply, ApplyAnswer, ArchiveState, Attached
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
 from raft_actors.protocol.frames import IpcKind
 from raft_actors.server.machine import MachineSource, StateMachine
 from raft_actors.server.ports import ServerPorts
-from raft_actors.server.server import CALLS_MAX, Server
+from raft_actors.server.server import CALLS_MAX, LOG, Server
 from raft_actors.server.settings import HostLimits
 from raft_actors.sockets.client_listener import Method, Reply
 
@@ -48,16 +49,41 @@ class StoreServer(Server):
         super().__init__(group, member_id, machine, limits, ports, failures)
         self.store = KVMachine(Limits())
         """The state machine that was created most recently; until the first one, an empty placeholder."""
+        self.wall_clocks: WallClocks | None = None
+        """Set by the Ray actor. A simulated store never stops, and so needs no readings."""
+        self._has_warned = False
         self._watchers = Watchers(self._watched, self._confirm, WATCHERS_MAX)
 
     def _create_machine(self, settings: bytes) -> StateMachine:
         self.store = cast(KVMachine, super()._create_machine(settings))
         return self.store
 
-    def preface(self) -> bytes | None:
-        """Returns the command that a new store applies before its first write, so that its versions are above those of
-        a deleted store. Returns None once the store has a write number."""
-        return None if self.store.write_count else commands.encode_skip(self._ports.wall_us(), from_a_state=False)
+    def _adopt_attachment(self, attached: Attached) -> None:
+        super()._adopt_attachment(attached)
+        if self.wall_clocks is not None:
+            self.wall_clocks.note_election_timeout(attached.election_ms)
+
+    def takes_writes(self) -> bool:
+        return self.wall_clocks is None or self.wall_clocks.admits_write()
+
+    def preface(self) -> Sequence[bytes]:
+        """A new store first skips to the clock, so that its versions are above those of a deleted store. And every
+        write follows a current reading of the wall clock, because the store may be killed right after it."""
+        preface = [] if self.store.write_count else [commands.encode_skip(self._ports.wall_us(), from_a_state=False)]
+        if self.wall_clocks is not None:
+            reading, logged = self.wall_clocks.reading(), self.store.key_clock
+            # The log may have a reading that this server has not applied yet, so `NO_READING` is never left out.
+            if not reading.start_id or (reading.start_id, reading.latest_ms) != (logged.start_id, logged.latest_ms):
+                preface.append(commands.encode_clock(reading))
+            if logged.start_id and not reading.start_id and not self._has_warned:
+                self._has_warned = True
+                LOG.warning(
+                    "store=%s member=%s cannot compare its clock with a majority of the members, so keys with a TTL "
+                    "keep their remaining time across the store's last stop, or its next: check the members' status",
+                    self._group,
+                    self._member_id,
+                )
+        return preface
 
     def client_methods(self) -> Mapping[IpcKind, Method]:
         return {**super().client_methods(), IpcKind.WATCH: self.watch}
@@ -67,6 +93,8 @@ class StoreServer(Server):
 
     def apply_entries(self, request: Apply, is_time_up: Callable[[], bool]) -> ApplyAnswer | None:
         """Applies entries, like any server, then notifies the watchers."""
+        if self.wall_clocks is not None:
+            self.wall_clocks.note_leader()
         answer = super().apply_entries(request, is_time_up)
         self._watchers.applied()
         return answer

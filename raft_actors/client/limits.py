@@ -14,8 +14,8 @@ from raft_actors.errors import ConfigError
 from raft_actors.protocol.codec import FRAGMENT_OVERHEAD_BYTES, ITEMS_MAX
 
 BATCH_FRAMING_BYTES: Final = 4096
-"""Bytes that a batch adds to its log entry, rounded up. Includes the command that a new store's server puts before the
-first batch (`Server.preface`)."""
+"""Bytes that a batch adds to its log entry, rounded up. Includes the commands that a store's server puts before the
+batches (`Server.preface`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -188,7 +188,9 @@ class ApplicationActor:
         member_id: MemberId,
         machine: MachineSource,
         limits: HostLimits | None = None,
+        start_id: int = 0,
     ) -> None:
+        """`start_id` is that of `GroupOptions`, for a subclass; 0: no start has created this server."""
         switch_threads_often()
         probe_idle_connections()
         set_up_logging()
@@ -266,6 +268,10 @@ class ApplicationActor:
             await self.submit(
                 encode_submit(raw_batch([]), timeout_ms=timeout_ms, attempt=attempt, write_class=WriteClass.URGENT)
             )
+
+    async def overdue_key_count(self) -> int:
+        """After a start: returns how many of the store's keys have expired, and are not removed yet."""
+        return 0
 
     async def _keep_running(self, for_ever: Callable[[], Awaitable[None]]) -> None:
         while True:

@@ -374,11 +374,13 @@ class Applier:
         """Whether an attempt waits for the next proposal."""
         return self._proposals.has_queued
 
-    def next_proposal(self, preface: bytes | None = None, *, now_ms: int = 0, is_held: bool = False) -> Proposal | None:
+    def next_proposal(
+        self, preface: Sequence[bytes] = (), *, now_ms: int = 0, is_held: bool = False
+    ) -> Proposal | None:
         """Returns the next proposal for the peer, or None. Call it after `submit` and `expire`, and whenever a proposal
         may have ended.
 
-        `preface`: a command for the machine that has to be applied right before those of the callers. `now_ms` measures
+        `preface`: commands for the machine that must be applied right before those of the callers. `now_ms` measures
         how long proposals take (pipeline.py); without it they count as fast. `is_held`: only measure, and return None.
         """
         return self._proposals.next_proposal(preface, now_ms, is_held=is_held)

@@ -177,3 +177,5 @@ class Succession:
     """How many generations have begun since the generation that wrote the restored state, including the new one."""
     has_survivors: bool
     """Whether clients of an earlier generation may still be running."""
+    is_newest_state: bool = False
+    """Whether the group continues from its own newest state, rather than from one that a person has chosen."""

@@ -240,20 +240,20 @@ class Proposals:
         """Whether an attempt waits for the next proposal."""
         return bool(self._queue)
 
-    def next_proposal(self, preface: bytes | None, now_ms: int, *, is_held: bool = False) -> Proposal | None:
+    def next_proposal(self, preface: Sequence[bytes], now_ms: int, *, is_held: bool = False) -> Proposal | None:
         """Returns the next log entry, oldest attempts first; None if nothing is queued or the pipeline is full.
 
         Urgent attempts go first, the newest in front. An entry holds one class, by which the peer accepts or rejects
-        it. `preface`: a command without a session, applied right before the clients' commands. `is_held`: only
+        it. `preface`: commands without a session, applied right before the clients' commands. `is_held`: only
         measure the rounds that have ended, so that the gate's wait does not count as their time.
         """
-        assert preface is None or not self._tags, "only the store has a preface, and only a user's class a version"
+        assert not preface or not self._tags, "only the store has a preface, and only a user's class a version"
         self._pipeline.measure(now_ms)
         if is_held or not self._queue:
             return None
         if not self._pipeline.has_space(self._first_class, self._queued_commands, self._queued_bytes, now_ms):
             return None
-        preface_batches = self._tags if preface is None else [raw_batch([preface])]
+        preface_batches = [raw_batch(preface)] if preface else self._tags
         entry: list[_Waiting] = []
         command_count, size_bytes = 0, sum(PREFIX_BYTES + len(batch) for batch in preface_batches)
         if preface_batches and self._reject_above(self._limits.proposal_bytes_max - size_bytes):

@@ -34,7 +34,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -180,9 +180,13 @@ class Server:
 
     # -- hooks for subclasses ------------------------------------------------------------------------------------------
 
-    def preface(self) -> bytes | None:
-        """A command that the current state needs applied before the next client command, or None."""
-        return None
+    def takes_writes(self) -> bool:
+        """Whether `preface` can be computed yet. Until then, the server answers writes as if it knew no leader."""
+        return True
+
+    def preface(self) -> Sequence[bytes]:
+        """The commands that the current state needs applied before the next client command."""
+        return ()
 
     def client_methods(self) -> Mapping[IpcKind, Method]:
         """The methods that clients call: by socket from this node, and else through Ray."""
@@ -479,7 +483,7 @@ class Server:
         answer = self._answerer(reply, ANSWER, self.times["submit"], attempt)
         ticket = self._ticket(lambda outcome: answer(outcome, self._apply_began_s))
         try:
-            if self.applier is None:
+            if self.applier is None or not self.takes_writes():
                 self._ended.add(attempt.key)
                 self._waits.end(ticket, self._machine_stopped or application_messages.NotLeader(leader=None))
             elif (kept := self._slow_attempts.get(attempt, self._cluster_id)) is not None:
@@ -675,7 +679,8 @@ class Server:
             self._reads.begin()
         applier, link, now_ms = self.applier, self.link, self._ports.now_ms()
         if applier is not None and link is not None:
-            while proposal := applier.next_proposal(self.preface(), now_ms=now_ms, is_held=wait_s > 0):
+            preface = self.preface() if applier.has_queued else ()
+            while proposal := applier.next_proposal(preface, now_ms=now_ms, is_held=wait_s > 0):
                 link.propose(proposal)
             self._deliver()  # the attempts that fit into no entry
         is_queued = self._reads.has_queued or (applier is not None and applier.has_queued)

@@ -461,9 +461,8 @@ class Actors:
         if pair.server is None:
             actor_options = {**with_priority_if_needed(server_actor_options(server)), **pin}
             limits = HostLimits(proposal_bytes_max=options.config.proposal_bytes_max)
-            pair.server = _created(
-                self._application, actor_options, options.release_key, group, member_id, options.machine, limits
-            )
+            arguments = group, member_id, options.machine, limits, options.start_id
+            pair.server = _created(self._application, actor_options, options.release_key, *arguments)
             self.crashes.created(server, pair.server)
 
     def _preference(self, member_id: MemberId, pin: Mapping[str, Any]) -> dict[str, Any]:

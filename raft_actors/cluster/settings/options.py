@@ -14,6 +14,7 @@ must be able to read `version` to report the mismatch, and a pickled class from 
 from __future__ import annotations
 
 import math
+import os
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
@@ -219,6 +220,9 @@ class GroupOptions:
     """The `ARCHIVE_PARAMETERS`: where and how the group is archived. None: the group has no archive."""
     expected: Mapping[str, Any] = field(default_factory=dict)
     """The `IN_THE_LOG` options that the caller passed explicitly. Existing data with other values is not resumed."""
+    start_id: int = field(default_factory=lambda: 1 + int.from_bytes(os.urandom(7)), compare=False)
+    """Tells the servers of this start from those of the last one. A restart of an actor keeps it, and so does the
+    recovery of a running group."""
     version: str = __version__
     release_key: str = ""
     """Names the files of this version on Ray's head (release.py). Set when the keeper is created."""

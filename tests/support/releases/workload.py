@@ -75,7 +75,7 @@ class Workload:
         store.delete(f"{prefix}gone/0")
         store.delete_prefix(f"{prefix}gone/")
         store.put(f"{prefix}gone/soon", 1, ttl_s=0.1)
-        store.put_many({f"{prefix}expiring": 1}, ttl_s=YEAR_S)
+        store.put_many({f"{prefix}expiring": 1}, ttl_s=10 * YEAR_S)  # this passes while the data is stored
         key = f"{prefix}swapped"
         seen, value = kv.version_of(key), kv.value_of(key)
         holds = [seen != 0, seen < 2**62, seen <= 2**62, seen > 1, seen >= 1, value == 2, value == 2.0, value != 3]

@@ -135,6 +135,7 @@ class TestARestore:
         site.session = session
         site.start(**options)
         assert [each and each.has_survivors for each in site.successions] == [has_survivors]
+        assert [each and each.is_newest_state for each in site.successions] == [True]
 
     def test_counts_the_generations_since_its_last_entry(self, site: Site) -> None:
         site.start()
@@ -263,6 +264,7 @@ class TestRestoreFrom:
         assert (bool(start.restored), site.content().last.index) == (True, len(production.history.entries) + 1)
         assert (start.for_peers() is None) == bool(archive)
         assert [each and each.has_survivors for each in site.successions] == [False]
+        assert [each and each.is_newest_state for each in site.successions] == [False]
         before = site.content()
         assert production.flush(1)
         site.path.now_s += DEAD_S

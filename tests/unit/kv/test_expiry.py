@@ -179,7 +179,7 @@ class TestOneEntryDoesBoundedWork:
         store = Store()
         for ttl_ms in range(1, 100):
             put_expiring(store, {"k": 1}, ttl_ms)
-        assert len(list(store.machine._keys._expiries)) == 1
+        assert len(list(store.machine._keys.expiries._by_key_clock)) == 1
 
 
 @pytest.mark.long

@@ -81,6 +81,7 @@ class TestTheNewestData:
         assert any(block.expiring for block in blocks)
         assert {bool(lease.wait_queue) for lease in content.leases} == {False, True}
         assert content.rates
+        assert all(content.key_clock)
 
 
 def condition_kinds(commands: Iterable[bytes]) -> Iterator[ConditionKind]:

@@ -130,7 +130,7 @@ def test_a_crowd_holds_back_no_renewal_and_no_hurried_call_and_others_only_brief
         arrived.add(kind)
         return attempt, timeout_ms
 
-    def propose(applier: Applier, preface: bytes | None, *, now_ms: int, is_held: bool) -> Any:
+    def propose(applier: Applier, preface: list[bytes], *, now_ms: int, is_held: bool) -> Any:
         if is_held and applier.has_queued:
             held.update(kinds[key] for key in applier._proposals._queue)
             held_since_ms.setdefault(applier, now_ms)
@@ -165,7 +165,7 @@ def test_a_lone_caller_never_waits_although_its_repeats_are_answered_too(monkeyp
     held: list[bool] = []
     next_proposal = Applier.next_proposal
 
-    def propose(applier: Applier, preface: bytes | None, *, now_ms: int, is_held: bool) -> Any:
+    def propose(applier: Applier, preface: list[bytes], *, now_ms: int, is_held: bool) -> Any:
         held.append(is_held and applier.has_queued)
         return next_proposal(applier, preface, now_ms=now_ms, is_held=is_held)
 

@@ -82,7 +82,7 @@ class TestAnswers:
         applier = attached_applier()
         submit(applier, 1, attempt(1))
         submit(applier, 2, attempt(2))
-        proposal = applier.next_proposal(b"preface")
+        proposal = applier.next_proposal([b"preface"])
         assert proposal is not None
         apply(applier, 1, entry_of(proposal))
         assert answers(applier) == {1: done(b"2", 1), 2: done(b"3", 1)}
@@ -385,26 +385,26 @@ class TestBatchesAndBounds:
             submit(applier, ticket, each)
         assert propose(applier).data == join_batches(each.batch for each in given)
 
-    @pytest.mark.parametrize("preface", [None, b"preface"])
-    def test_bytes_per_entry_are_limited(self, preface: bytes | None) -> None:
+    @pytest.mark.parametrize("preface", [[], [b"preface"]])
+    def test_bytes_per_entry_are_limited(self, preface: list[bytes]) -> None:
         applier = attached_applier(limits=HostLimits(proposal_bytes_max=1_000))
         for sequence in (1, 2, 3):
             submit(applier, sequence, attempt(sequence, bytes(430)))
         proposals = [applier.next_proposal(preface) for _ in range(2)]
         sizes = [len(proposal.data) for proposal in proposals if proposal is not None]
         assert all(size <= 1_000 for size in sizes)
-        assert (sizes[0] > sizes[1]) == (preface is None)
+        assert (sizes[0] > sizes[1]) == (not preface)
 
     def test_a_batch_that_does_not_fit_behind_the_preface_is_rejected_alone(self) -> None:
         """The peer would reject the entry as overloaded, and the client would send the same batch again and again."""
         applier = attached_applier(limits=HostLimits(proposal_bytes_max=1_000))
         submit(applier, 1, attempt(1, bytes(889)))
         submit(applier, 2, attempt(2, bytes(888)))
-        proposal = applier.next_proposal(b"preface")
+        proposal = applier.next_proposal([b"preface"])
         assert proposal is not None
         assert (len(proposal.data), sequences_in(proposal)) == (1_000, [0, 2])
         submit(applier, 3, attempt(3, bytes(889)))
-        assert applier.next_proposal(b"preface") is None
+        assert applier.next_proposal([b"preface"]) is None
         assert answers(applier) == {1: TooLarge(bytes_max=933), 3: TooLarge(bytes_max=933)}
 
     def test_a_batch_that_fits_into_no_entry_is_rejected(self) -> None:

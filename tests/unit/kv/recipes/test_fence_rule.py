@@ -292,7 +292,7 @@ def test_every_command_is_either_tried_above_or_exempt(store: kv.Client, monkeyp
             change(store)()
     commands = {opcode for opcode, (command, _) in machine._DISPATCH.items() if command is not machine._reject}
     only_in_old_logs = {opcode for opcode in commands if f"{opcode.name}_V2" in Opcode.__members__}
-    of_no_call = {Opcode.SKIP, Opcode.OVERDRAW, Opcode.FENCED, Opcode.FENCED_MANY}
+    of_no_call = {Opcode.SKIP, Opcode.CLOCK, Opcode.OVERDRAW, Opcode.FENCED, Opcode.FENCED_MANY}
     assert commands - only_in_old_logs - of_no_call - fenced == UNFENCED
 
 

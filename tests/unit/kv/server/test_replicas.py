@@ -90,6 +90,9 @@ class Traffic:
                 return commands.encode_put_many(values, lease_id=owner, limits=limits)
             case Opcode.SKIP:
                 return commands.encode_skip(1, from_a_state=self._rng.random() < 0.3, pause_ms=pick((0, 3_000)))
+            case Opcode.CLOCK:
+                wall_ms = self._machine.now_ms + pick((0, 500, 5_000))
+                return commands.encode_clock(commands.ClockReading(pick((0, 1, 2)), wall_ms, wall_ms))
             case Opcode.COMMIT:
                 conditions = [(ConditionKind.VERSION_AT_LEAST, key, pick((0, 0, 1)))]
                 then, ttls_ms = {**values, self._key(): None}, {key: pick((0, 700))}

@@ -24,7 +24,7 @@ from raft_actors.kv.protocol.leases import encode_enter, encode_for_lease
 from raft_actors.kv.protocol.results import WaitPosition, decode_position
 from raft_actors.kv.server.key_records import HEAD, LONG_BYTES
 from raft_actors.kv.server.machine import KVMachine
-from raft_actors.kv.server.snapshot import FRAGMENT_BYTES_MAX, SNAPSHOT_FORMAT
+from raft_actors.kv.server.snapshot import FORMAT_WITHOUT_CLOCK, FRAGMENT_BYTES_MAX
 from tests.support import error_cases
 from tests.support.kv.store import Store
 from tests.support.kv.waiters import entry
@@ -77,7 +77,7 @@ class TestRoundTrip:
         limits = Limits(key_bytes_max=1, value_bytes_max=2, batch_bytes_max=99)
         store = Store(limits)
         store.put("k", "v")
-        header = pack_many([SNAPSHOT_FORMAT, encode_settings(limits), 1, 0, 0, 0, 0, 1])
+        header = pack_many([FORMAT_WITHOUT_CLOCK, encode_settings(limits), 1, 0, 0, 0, 0, 1])
         assert b"".join(store.snapshot()) == header + b"\xc4\x01k\xc4\x1a\x01" + bytes(23) + b"\x01v"
 
     def test_golden_fields_of_leases_in_wait_queues(self) -> None:
@@ -160,7 +160,7 @@ def record(version: int, lease_id: int, value: bytes, expires_ms: int = 0) -> by
 
 
 GOOD = [
-    *(SNAPSHOT_FORMAT, encode_settings(Limits()), 3, 7, 0, 1, 1, 2),
+    *(FORMAT_WITHOUT_CLOCK, encode_settings(Limits()), 3, 7, 0, 1, 1, 2),
     *(1, 5_000, 9, b"me", b"line", 1, 0, 0),
     *(b"limiter", msgpack.packb((msgpack.packb({"per_s": 2}), 7, 9))),
     *(b"a", record(2, 1, b"\x00\xc0")),
@@ -239,7 +239,7 @@ class TestDamageChangesNothing:
     @pytest.mark.parametrize(
         "newer",
         [
-            with_field(0, "raft-actors kv 5"),
+            with_field(0, "raft-actors kv 6"),
             with_field(1, msgpack.packb({"machine_version": MACHINE_VERSION + 1})),
         ],
     )
