@@ -17,11 +17,14 @@ from packaging.version import Version
 from raft_actors import kv
 from raft_actors.archive.folder import TEMPORARY
 from raft_actors.cluster.caller.lifecycle import member_rows
+from raft_actors.kv.protocol.encoded import ITEM
+from raft_actors.kv.server.queue_entries import EntryState, is_index, parse_entry
 from tests.support.releases import FOLDER, NAME, ReleaseData, guests
-from tests.support.releases.replay import format_numbers, histories, outcomes, vocabulary
+from tests.support.releases.replay import content_of, format_numbers, histories, history_of_backup, outcomes, vocabulary
 from tests.support.releases.workload import Workload
 
 LOG = logging.getLogger("release data")
+BACKUP_ATTEMPTS = 10
 
 
 def first_generation(live: ReleaseData) -> None:
@@ -42,7 +45,7 @@ def second_generation(live: ReleaseData, kept: ReleaseData) -> tuple[int, str]:
         store.put("padding", bytes(600_000))
     store.delete("padding")
     store.flush()
-    kv.admin.save_snapshot(NAME, str(kept.backup))
+    save_backup(workload, kept)
     workload.run("log/")
     members = kv.membership(NAME)
     members.remove(members.add())
@@ -62,6 +65,18 @@ def second_generation(live: ReleaseData, kept: ReleaseData) -> tuple[int, str]:
     workload.close()
     kv.shutdown(NAME)
     return server["applied_index"], server["state_hash"]
+
+
+def save_backup(workload: Workload, kept: ReleaseData) -> None:
+    """Takes a snapshot while waiters have reservations. These last a second, which a busy machine may miss."""
+    for attempt in range(BACKUP_ATTEMPTS):
+        workload.reserve(f"backup {attempt}/")
+        kept.backup.unlink(missing_ok=True)
+        kv.admin.save_snapshot(NAME, str(kept.backup))
+        keys = [key for block in content_of(history_of_backup(kept)).blocks for key in block.keys]
+        if {parse_entry(key).state for key in keys if key.startswith(ITEM) and not is_index(key)} == set(EntryState):
+            return
+    raise SystemExit("no snapshot has every state of a queue's waiter: try again on a machine that is less busy")
 
 
 def start(live: ReleaseData) -> kv.Client:

@@ -54,6 +54,10 @@ class Workload:
         self._queues(prefix)
         self._waiters(prefix, "late")
         time.sleep(TTL_S / 2)  # reservations pass unused, a key expires, and the leases are renewed
+        self.reserve(prefix)
+
+    def reserve(self, prefix: str) -> None:
+        """Leaves waiters that have reservations for the next second."""
         self._waiters(prefix, "turn")
 
     def close(self) -> None:
