@@ -190,7 +190,7 @@ class TestRecipes:
         began_s = sim.now_s
         with pytest.raises(kv.errors.LeaseEnded):
             sim.gather(hold())
-        assert sim.now_s - began_s == pytest.approx(5, abs=0.1)
+        assert sim.now_s - began_s == pytest.approx(5 * 5 / 6, abs=0.1)
 
     @pytest.mark.parametrize("kind", ["lock", "semaphore"])
     def test_a_waiter_gets_a_released_permit(self, sim: Simulation[kv.Client], form: Form, kind: str) -> None:
