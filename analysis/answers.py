@@ -53,6 +53,10 @@ A run of an earlier format has no spans for those."""
 BEFORE_OVERLOADS: Final = re.compile(r"[1-3]\.|4\.0\.")
 """Matches the releases in which only `raft-kv bench` measured a machine's load."""
 SEVERAL_OUTAGES: Final = " One fault can cause several, because a process notices a lost leader only when it calls."
+HOW_TO_CONFIRM: Final = (
+    "To confirm a key, such as {!r:.80}, read it with get or get_many after its last write or delete. Do so before it "
+    "expires, or delete_prefix removes it. kv.list_durable reads the keys of durable actors."
+)
 OTHER_KIND: Final = {"Reads": "writes", "Writes": "reads"}
 HISTORY: Final = {
     Judgement.OK: "The history is linearizable: one order of the operations explains all results.",
@@ -115,8 +119,8 @@ def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
     writes, loaded = read_back(*seen), loads(run, seen)
     commits = writes[writes["key"].str.startswith(HEADS) & (writes["version"] > 0)]
     last_writes = writes[~writes["key"].str.startswith(DURABLE_KEYS)].drop_duplicates("key", keep="last")
-    last_writes = last_writes[last_writes["version"] > 0]
-    is_read_again = pd.concat([last_writes, commits.drop_duplicates("key", keep="last")])["is_found"]
+    last_of_keys = pd.concat([last_writes, commits.drop_duplicates("key", keep="last")])
+    unread = last_of_keys.loc[~last_of_keys["is_found"], "key"]
     if verdict.judgement is Judgement.ILLEGAL:
         headline = Finding("bad", "Yes. The store lost or mixed up acknowledged writes.")
     elif count := int(unconfirmed_calls(run).sum()):
@@ -125,13 +129,14 @@ def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
         )
     elif name := _interrupted_write_behind(run):
         headline = Finding("open", f"Possibly. {name} uses write-behind, and its last rows are missing.")
-    elif not (commits["is_found"].any() or last_writes["is_found"].any()):
+    elif not (commits["is_found"].any() or last_writes.query("version > 0")["is_found"].any()):
+        # A store that has lost everything would confirm each deletion.
         headline = Finding("open", "The run cannot tell: nothing that was written was read again.")
     elif verdict.judgement is Judgement.UNKNOWN or not loaded["is_found"].all():
         headline = Finding("open", "The run cannot tell: the check is incomplete.")
-    elif not is_read_again.all():
-        unread = f"{(~is_read_again).sum():,} of {counted(len(is_read_again), 'key')}"
-        headline = Finding("open", f"No loss was found, but nothing confirms the last write of {unread}.")
+    elif len(unread):
+        keys = f"{len(unread):,} of {counted(len(last_of_keys), 'key')}"
+        headline = Finding("open", f"No loss was found, but nothing confirms the last write of {keys}.")
     else:
         headline = Finding("good", "No loss was found: every key was read again after its last write.")
     reasons = [f"{each[:1].upper()}{each[1:]}." for each in dict.fromkeys([*verdict.reasons, *run.gaps])]
@@ -146,6 +151,8 @@ def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
                 "" if rows["is_found"].all() or headline.tone == "bad" else " The run says nothing about the others."
             )
             facts.append(Finding("plain", f"{rows['is_found'].sum():,} of {len(rows):,} {what}.{others}"))
+    if len(unread) and headline.tone != "bad":
+        facts.append(Finding("plain", HOW_TO_CONFIRM.format(unread.iloc[0])))
     facts += _failures(run)
     facts.append(Finding("bad" if verdict.judgement is Judgement.ILLEGAL else "plain", HISTORY[verdict.judgement]))
     facts += [Finding("open", sentence) for sentence in verdict.limits]

@@ -74,6 +74,8 @@ def test_only_a_write_that_was_seen_again_is_evidence(ops: list[dict[str, Any]],
         ([], "good", "every key was read again after its last write."),
         ([put(3, "b", 2)], "open", "the last write of 1 of 2 keys."),
         ([put(3, "b", 2), get(4, "b", 2)], "good", "every key was read again after its last write."),
+        ([op(3, "delete", key="b", found=False)], "open", "the last write of 1 of 2 keys."),
+        ([op(3, "delete", key="b", found=False), get(4, "b", 0)], "good", "was read again after its last write."),
         ([commit(3, 2, 0), commit(4, 3, 2)], "open", "the last write of 1 of 2 keys."),
         ([commit(3, 2, 0), commit(4, 3, 2), get(5, HEAD, 3)], "good", "every key was read again after its last write."),
     ],
@@ -84,6 +86,13 @@ def test_the_answer_is_green_only_if_every_key_was_read_again(
     run = run_of([put(1, "a", 1), get(2, "a", 1), *others])
     headline = was_anything_lost(run, analysis.check_run(run))[0]
     assert (headline.tone, headline.text[-len(end) :]) == (tone, end)
+
+
+@pytest.mark.parametrize("others", [[], [put(2, "b", 2), get(3, "b", 2)]], ids=["nothing read", "one key read"])
+def test_the_answer_says_how_to_confirm_a_key(others: list[dict[str, Any]]) -> None:
+    (advice,) = (text for text in lost(run_of([put(1, "a", 1), *others])) if text.startswith("To confirm"))
+    assert "such as 'a'" in advice
+    assert not any(text.startswith("To confirm") for text in lost(run_of([put(1, "a", 1), *others, get(4, "a", 1)])))
 
 
 def test_the_answer_counts_the_keys_that_nobody_read() -> None:
