@@ -15,7 +15,7 @@ from raft_actors.analysis.joined import concat
 from raft_actors.analysis.plots.figures import axes_for
 from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.run import Run
-from raft_actors.analysis.stats.parts import BANDS, breakdown, columns_in, largest_parts
+from raft_actors.analysis.stats.parts import BANDS, breakdown, columns_in, failures_in, largest_parts
 from raft_actors.analysis.wording import duration, kinds_of
 from raft_actors.common.checks import checked
 from raft_actors.recording.schema import SETUP_CLIENT
@@ -57,12 +57,12 @@ def plot_breakdown(
     """Plots what the median and the tail of the latency are made of, in the parts of `explain`.
 
     The *median* is the mean of the operations from p45 to p55 that are within 10 % of the p50. The *tail* is the mean
-    of the slowest 1 %. A failure counts with its own latency, but for the median it ranks as slower than every answer.
+    of the slowest 1 %. A failure ranks as slower than every answer, and adds its own latency to the mean.
     Of more than ten groups, the plot shows the baseline and the slowest tails. The baseline is up to five groups that
     met no fault; if the faults do not tell the groups apart, it is the group with the fastest tail.
 
     A bar's label names its largest part. If that part is a wait for other operations, the label adds their cause. It
-    also says if the cause is an overloaded machine.
+    also says if the cause is an overloaded machine, and which share of the bar's operations failed.
 
     Args:
         run: A run, from `load_run`; or the operations or spans of runs from `concat`, which you may filter first.
@@ -82,7 +82,7 @@ def plot_breakdown(
     table, ops = breakdown(run, by), frame_of(run, "ops")
     kinds = literal(kinds_of(ops.filter(["op", "marked"])[ops["client"] != SETUP_CLIENT]))
     title = f"What the median and the tail (the slowest 1 %) of {kinds} are made of"
-    tails = table[table["band"] == "tail"].sort_values("latency_ms", ascending=False)
+    tails = table[table["band"] == "tail"].sort_values(["failed_share", "latency_ms"], ascending=False)
     if len(tails) > GROUPS_MAX:
         baseline = tails[tails["baseline"]].nlargest(GROUPS_MAX // 2, "count")
         baseline = baseline if 0 < tails["baseline"].sum() < len(tails) else tails.tail(1)
@@ -121,4 +121,4 @@ def plot_breakdown(
 
 def _label(row: Mapping[Any, Any], largest: str) -> str:
     cause = "" if largest == row["cause"] else f" (cause: {row['cause']})"
-    return f"{row['band']} {duration(row['latency_ms'])}: {largest}{cause}"
+    return f"{row['band']} {duration(row['latency_ms'])}{failures_in(row)}: {largest}{cause}"

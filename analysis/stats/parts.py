@@ -39,7 +39,7 @@ queue" with no batch ahead. They keep their own causes while a fault is in force
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -56,7 +56,7 @@ from raft_actors.analysis.stats.ranks import rank
 from raft_actors.analysis.stats.roles import leaderless_spans
 from raft_actors.analysis.stats.spans import SPAN_CAUSES, column_of, divide_spans
 from raft_actors.analysis.stats.summary import group_names, grouped_ops
-from raft_actors.analysis.wording import as_called, counted, duration
+from raft_actors.analysis.wording import as_called, counted, duration, percent
 from raft_actors.common.checks import checked
 from raft_actors.errors import RunError, WrongArgumentType
 from raft_actors.recording.schema import DURABLE_KEYS, PARTS_SINCE_FORMAT, RUN_FORMAT, SETUP_CLIENT, STALL
@@ -408,8 +408,8 @@ def _weights(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame, stalled_ms: A
 
 def breakdown(run: Run | pd.DataFrame, by: str | Sequence[str]) -> pd.DataFrame:
     """Returns a row for each `group` of operations and each `band` of `BANDS`, with the `count` of the band's
-    operations, their mean latency and parts, and their `cause`. A failure has its own latency. A `baseline` group has
-    met no fault.
+    operations, their `failed_share`, their mean latency and parts, and their `cause`. A failure ranks as slower than
+    every answer, and adds its own latency to the mean. A `baseline` group has met no fault.
 
     The cause is the largest of the mean parts. If that is one of `WAITS`, it is the cause of most of the band's time.
     So it is if that cause is `OVERLOADED`.
@@ -428,7 +428,7 @@ def breakdown(run: Run | pd.DataFrame, by: str | Sequence[str]) -> pd.DataFrame:
     tables = []
     for band in BANDS:
         chosen = numbers[_is_in_band(band, latencies_ms, has_failed, numbers)]
-        rows = parts.loc[chosen.index].assign(number=chosen)
+        rows = parts.loc[chosen.index].assign(number=chosen, failed_share=has_failed[chosen.index])
         time_by_cause = rows.groupby(["number", "cause"])["latency_ms"].sum().sort_values()
         causes = time_by_cause.reset_index().groupby("number")["cause"].last()
         means = rows.drop(columns="cause").groupby("number").mean()
@@ -436,7 +436,8 @@ def breakdown(run: Run | pd.DataFrame, by: str | Sequence[str]) -> pd.DataFrame:
         causes = causes.astype(object).where(largest.isin(WAITS) | (causes == OVERLOADED), largest)
         tables.append(means.assign(group=names, band=band, count=chosen.value_counts(), cause=causes).join(is_baseline))
     table: pd.DataFrame = pd.concat(tables).sort_index(kind="stable", ignore_index=True)
-    return table[["group", "band", "count", "latency_ms", "cause", *columns_in(table).values(), "baseline"]]
+    shown = ["group", "band", "count", "failed_share", "latency_ms", "cause", *columns_in(table).values(), "baseline"]
+    return table[shown]
 
 
 def _is_baseline(ops: pd.DataFrame) -> pd.Series[bool]:
@@ -453,8 +454,7 @@ def _is_in_band(
 ) -> pd.Series[bool]:
     """Marks the operations of each group that `breakdown` averages."""
     low, high = BANDS[band]
-    # The median must agree with the p50 of the report's tables, where a failure ranks as slower than every answer.
-    order = latencies_ms + has_failed * (latencies_ms.max() + 1) if band == "median" else latencies_ms
+    order = latencies_ms + has_failed * (latencies_ms.max() + 1)  # the failures come last, by their own times
     ranks, sizes = order.groupby(groups).rank(method="first") - 1, order.groupby(groups).transform("size")
     is_between = (ranks + 1 > low * sizes) & (ranks < high * sizes)
     if band != "median":
@@ -471,10 +471,15 @@ def largest_parts(table: pd.DataFrame) -> pd.Series[Any]:
     return pd.Series(np.array(list(columns))[table[list(columns.values())].to_numpy().argmax(axis=1)], table.index)
 
 
+def failures_in(row: Mapping[Any, Any]) -> str:
+    """Returns ", 50 % failed" for a row of `breakdown`, or nothing. Quick failures can put a tail below the median."""
+    return f", {percent(row['failed_share'])} failed" if row["failed_share"] else ""
+
+
 def breakdown_lines(table: pd.DataFrame) -> Iterator[str]:
     """Yields a `breakdown` as text: a line for each row, and below it the parts of at least 1 %, largest first."""
     for row in table.to_dict("records"):
-        mean = f"{duration(row['latency_ms'])}, the mean of {counted(row['count'], 'operation')}"
+        mean = f"{duration(row['latency_ms'])}, the mean of {counted(row['count'], 'operation')}{failures_in(row)}"
         yield f"{row['group']}, {row['band']}: {mean}; cause: {row['cause']}"
         parts = sorted(((row[column], cause) for cause, column in COLUMNS.items()), reverse=True)
         yield "    " + ", ".join(f"{cause} {duration(ms)}" for ms, cause in parts if ms > row["latency_ms"] / 100)

@@ -387,7 +387,7 @@ def _tail_lines(run: analysis.Run) -> Iterator[str]:
             }
         )
         largest = ", ".join(f"{share} % {cause}" for cause, share in shares.most_common(TAIL_PARTS_SHOWN) if share)
-        yield f"{row['group']:>{width}} {wording.duration(row['latency_ms']):>8}: {largest}"
+        yield f"{row['group']:>{width}} {wording.duration(row['latency_ms']):>8}{parts.failures_in(row)}: {largest}"
 
 
 def _failover_lines(run: analysis.Run) -> Iterator[str]:

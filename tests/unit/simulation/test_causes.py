@@ -12,7 +12,7 @@ import pytest
 from matplotlib.figure import Figure
 
 from raft_actors import RunError, analysis, kv, simulate
-from raft_actors.analysis.stats.parts import COLUMNS, breakdown
+from raft_actors.analysis.stats.parts import COLUMNS, breakdown, breakdown_lines
 from tests.support.analysis.runs import op, run_of
 from tests.support.repository.sources import ROOT
 from tests.support.server.builders import Journal
@@ -168,6 +168,15 @@ def test_the_median_of_the_breakdown_is_the_p50_of_the_table(ops: list[dict[str,
     run = run_of(ops, 100)
     p50_ms = analysis.summary(run, "op")["p50_ms"][0]
     assert breakdown(run, "op")["latency_ms"][0] == pytest.approx(p50_ms, rel=0.1)
+
+
+def test_the_tail_of_the_breakdown_ranks_a_quick_failure_as_slowest() -> None:
+    run = run_of([op(second, 1, "not_done") if second < 5 else op(second, 5) for second in range(100)], 100)
+    table = breakdown(run, "op")
+    assert table[["latency_ms", "failed_share"]].to_numpy().tolist() == [[5, 0], [1, 1]]
+    assert [line.partition(":")[0] for line in breakdown_lines(table) if "100 % failed" in line] == ["put, tail"]
+    texts = [each.get_text() for each in analysis.plot_breakdown(run, "op", ax=Figure().subplots()).texts]
+    assert [text.partition(":")[0] for text in texts if "failed" in text] == ["tail 1 ms, 100 % failed"]
 
 
 def test_the_breakdown_averages_the_middle_tenth_and_the_slowest_hundredth() -> None:
