@@ -38,6 +38,9 @@ def call_times(calls: Run | pd.DataFrame, by: str | Sequence[str] = ("key", "cla
 
     The entities of a collection count as one actor, whose `key` is ".entities/" and the collection's name.
 
+    The times are measured inside the actors, so they are not the callers' latencies. A call that ended with an
+    exception counts with its own time, and each retry by Ray is a call of its own.
+
     Args:
         calls: A run, or its `calls`.
         by: The columns of `calls` to group by.

@@ -119,7 +119,8 @@ def rpc_latency(rpcs: Run | pd.DataFrame, by: str | Sequence[str] = ("method", "
     Columns: `count`, `ok`, `late`, `dropped`, `unavailable`: calls; `bytes`: the total size of their requests;
     `p50_ms` ... `max_ms`: latency quantiles of the answered calls (`ok` and `late`), NaN with too few calls. A call
     between members is `late` if it was answered after `RaftConfig.rpc_deadline_ms`. A client's call is `late` if its
-    blocking caller stopped waiting for it, and counts with the time until then.
+    blocking caller stopped waiting for it, and counts with the time until then. A lost call does not rank as a
+    failure: its sender repeats it, and the wait is in the latency of its operation.
 
     Args:
         rpcs: A run, or its `rpcs`.

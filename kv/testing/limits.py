@@ -1,8 +1,8 @@
 """Lets a test's store adopt the limits that the code under test passes to `start`.
 
 On Ray the first start creates the store with its limits. A test's store is older than that call, and may hold the
-test's data, so its limits have to change while it runs. One rule decides: a limit that is still at its default takes
-the start's value, and two different values that are both not the default are an error.
+test's data, so its limits have to change while it runs. One rule decides: limits that are all at their defaults take
+the start's values, and two different sets of limits, of which neither is the default, are an error.
 
 Limits decide what a command does, so all members must change them at one index of the log, also when they replay it.
 That index is the highest that any member has applied: no member has yet applied a later entry under the old limits, and
