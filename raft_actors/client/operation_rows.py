@@ -61,11 +61,13 @@ def due_at(time_s: float | None) -> Iterator[None]:
 
     Raises:
         ConfigError: The time is more than 0.1 s ahead, as `time.time()` is. Or the time is too old to be of this clock:
-            by more than an hour, or by more than half of the clock's reading.
+            by more than an hour, or, outside a simulation, by more than half of the clock's reading.
     """
     now_s = time.monotonic()
     # The clock starts at the boot. On a new machine, seconds since the driver's start are less than an hour behind.
-    if time_s is not None and not max(now_s - LATE_S_MAX, now_s / 2) <= time_s <= now_s + EARLY_S_MAX:
+    # A simulated task's clock starts with the simulation, so there one outage can fill most of the clock's reading.
+    late_s_max = LATE_S_MAX if getattr(time.monotonic, "is_simulated", False) else min(LATE_S_MAX, now_s / 2)
+    if time_s is not None and not now_s - late_s_max <= time_s <= now_s + EARLY_S_MAX:
         raise ConfigError(
             f"the due time {time_s:.3f} is {'in the future' if time_s > now_s else 'too far in the past'}, since "
             f"time.monotonic() is {now_s:.3f}: compute the due time from time.monotonic() on this machine, and sleep "

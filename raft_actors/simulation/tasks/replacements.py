@@ -39,6 +39,9 @@ os.register_at_fork(after_in_child=lambda: setattr(this_thread, "task", None))  
 class _Replacement:
     """Like a built-in function, it is pickled by name, and gets no `self` if it is a class attribute."""
 
+    is_simulated: Final = True
+    """Tells `due_at` that the clock does not count from the machine's boot."""
+
     def __init__(self, module: ModuleType, name: str) -> None:
         self.__module__, self.__name__ = module.__name__, name
         self.original: Callable[..., Any] = getattr(module, name)

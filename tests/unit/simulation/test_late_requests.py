@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -123,3 +124,17 @@ def test_a_span_behind_a_slow_batch_has_the_cause_of_its_operation() -> None:
 def test_a_driver_of_spans_that_cannot_keep_its_rate_gets_the_warning() -> None:
     run = scheduled(three_puts, between=lambda sim, _: sim.sleep(0.1))
     assert list(analysis.summary(run, "fault")["warning"]) == ["driver behind"]
+
+
+def test_a_task_may_be_late_for_most_of_a_young_simulation() -> None:
+    """Its clock starts near 0, so an early outage makes a due time older than half of the clock's reading."""
+
+    def driver() -> None:
+        store, due_s = kv.connect(), time.monotonic()
+        time.sleep(2)
+        with kv.due_at(due_s):
+            store.put("a", 1)
+
+    with simulate(seed=1) as sim:
+        sim.gather(sim.task(driver))
+    assert analysis.explain(sim.run)["sent_late_ms"].max() == pytest.approx(2000)
