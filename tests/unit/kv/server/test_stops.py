@@ -175,6 +175,20 @@ class TestAServersReadings:
         machines.answer(0, 1, 2)
         assert machines.clocks.admits_write()
 
+    @pytest.mark.parametrize(("logged_start", "takes_writes"), [(0, False), (2, False), (1, True)])
+    def test_a_server_that_restarts_in_a_running_store_waits_only_for_a_majority(
+        self, store: Store, logged_start: int, takes_writes: bool
+    ) -> None:
+        machines = Machines(1, NOON_MS)
+        server = StoreServer("g", MemberId(0), KVMachine.from_settings, None, Mock(), Mock())
+        server.store, server.wall_clocks = store.machine, machines.clocks
+        if logged_start:
+            read(store, logged_start, NOON_MS)
+        machines.answer(0)
+        assert not server.takes_writes()
+        machines.answer(1)
+        assert server.takes_writes() == takes_writes
+
     def test_without_a_majority_it_rejects_writes_only_so_long_under_a_leader(self) -> None:
         machines = Machines(1, NOON_MS)
         machines.true_ms += DAY_MS
