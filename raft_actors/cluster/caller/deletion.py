@@ -55,7 +55,8 @@ def own_directories(own: OwnData, directories: Iterable[FoundDirectory]) -> set[
     A directory whose genesis is unreadable is the group's only if its id is known, or if it was never finished.
 
     The group may run on outdated data, because its successor's nodes were away at its start. Without an archive, the
-    successor's directories are then the only copy of its writes, and are spared.
+    successor's directories are then the only copy of its writes, and are spared, even in quarantine. An
+    unfinished one has never served.
     """
     directories = list(directories)
     geneses = [own.genesis, *(each.genesis for each in directories)]
@@ -65,7 +66,7 @@ def own_directories(own: OwnData, directories: Iterable[FoundDirectory]) -> set[
     def is_own(found: FoundDirectory) -> bool:
         if found.genesis is None:
             return found.empty or found.directory_id in own.directory_ids or is_unfinished(found.path)
-        return found.genesis in history and not (found.genesis in successors and is_in_place(found.path))
+        return found.genesis in history and (found.genesis not in successors or is_unfinished(found.path))
 
     return set(filter(is_own, directories))
 

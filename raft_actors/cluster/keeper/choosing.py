@@ -10,9 +10,11 @@ choose. But a directory from before a restore is merely left unopened.
 from __future__ import annotations
 
 from collections.abc import Sequence, Set
+from typing import NamedTuple
 
 from raft_actors.cluster import history
 from raft_actors.cluster.keeper.context import KeeperContext
+from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.keeper.state import Answers
 from raft_actors.cluster.members import placement
 from raft_actors.cluster.members.placement import Held
@@ -26,7 +28,8 @@ from raft_actors.storage.inspection import DirectoryContent
 def reject_several_stores(
     context: KeeperContext, answers: Answers, reports: Sequence[NodeReport], archived: Set[bytes] = frozenset()
 ) -> None:
-    """Rejects a start that would have to choose, and stops its members.
+    """Rejects a start that would have to choose, and stops its members. If they run a cluster that gives way to one
+    that was found since, begins the start again, and raises `Undecided`.
 
     Call it after each survey, before a directory is opened: the second store's node may join at any time. `archived`
     are the ids of the clusters that the archive knows. They count as one, because the archive decides among them.
@@ -39,6 +42,9 @@ def reject_several_stores(
     if len({None if each.cluster_id in archived else each for each in candidates}) > 1:
         context.end_members(state.actors.members)
         context.reject(_several_stores(state.options.group, candidates, placement.directories_with_data(reports)))
+    if state.genesis is not None and state.genesis not in candidates:
+        context.start_over(state.actors.members)
+        raise Undecided("a node has joined with data that replaces the members' data; starting again from that")
 
 
 def directories_of_other_clusters(context: KeeperContext, reports: Sequence[NodeReport]) -> list[Held]:
@@ -60,7 +66,8 @@ def directories_of_other_clusters(context: KeeperContext, reports: Sequence[Node
 def _candidates(context: KeeperContext, reports: Sequence[NodeReport]) -> set[Genesis]:
     """Returns the clusters that nothing has replaced, among those on the nodes and the one that members already run.
 
-    Of siblings, one without a majority gives way. Of unrelated stores, even a single directory counts.
+    A sibling without a majority gives way, but only to one with enough voters for a majority of the largest. Of
+    unrelated stores, even a single directory counts.
     """
     data = placement.directories_with_data(reports)
     geneses = [context.state.genesis, *(found.genesis for _, found in data)]
@@ -69,17 +76,28 @@ def _candidates(context: KeeperContext, reports: Sequence[NodeReport]) -> set[Ge
     if len(candidates) < 2 or not candidates <= history.history_of(next(iter(candidates)), geneses + quarantined):
         return candidates
     in_order = sorted(candidates, key=lambda each: each.cluster_id)
-    return {each for each in in_order if not _lacks_majority(context, _directories_of(each, data))} or candidates
+    counts = {each: _count_voters(context, each, _directories_of(each, data)) for each in in_order}
+    # A cluster's own majority proves nothing: a restore has a single voter until its other members have joined.
+    if max(count.found for count in counts.values()) < majority(max(count.slots for count in counts.values())):
+        return candidates
+    return {each for each, count in counts.items() if count.found >= majority(count.voters)}
 
 
-def _lacks_majority(context: KeeperContext, held: Sequence[Held]) -> bool:
-    """Whether these directories of one cluster are known to be no majority of its voters."""
+class _VoterCount(NamedTuple):
+    found: int
+    voters: int
+    slots: int
+
+
+def _count_voters(context: KeeperContext, genesis: Genesis, held: Sequence[Held]) -> _VoterCount:
+    """Counts the voters among one cluster's directories. If none can be read, goes by the genesis."""
     readable = (each for each in context.ports.nodes.read_contents(held) if isinstance(each, DirectoryContent))
     newest = max(readable, key=lambda content: content.last, default=None)
-    if newest is None or newest.configuration is None:
-        return False
-    voters = {member.directory_id for member in newest.configuration.voters()}
-    return len(voters.intersection(found.directory_id for _, found in held)) < majority(len(voters))
+    if newest is None or (configuration := newest.configuration) is None:
+        return _VoterCount(len(held), len(genesis.configuration.voters()), len(genesis.configuration.slots()))
+    voters = {member.directory_id for member in configuration.voters()}
+    present = voters.intersection(found.directory_id for _, found in held)
+    return _VoterCount(len(present), len(voters), len(configuration.slots()))
 
 
 def _directories_of(genesis: Genesis, data: Sequence[Held]) -> list[Held]:

@@ -9,6 +9,7 @@ from raft_actors.cluster.caller.deletion import own_directories
 from raft_actors.cluster.nodes import pin_to_address
 from tests.simulation.cluster.model.group import Group
 from tests.simulation.cluster.model.world import WITH_ARCHIVE, ModelObserver, ModelWorld
+from tests.simulation.cluster.ray import Machine
 from tests.support.cluster.options import options_of
 
 pytestmark = pytest.mark.cpu_only
@@ -232,34 +233,88 @@ def test_the_restore_of_a_backup_starts_although_a_whole_old_majority_has_longer
     OldMajority(0).run()
 
 
-@pytest.mark.parametrize("has_other_majority", [False, True])
-def test_of_two_restores_of_one_backup_only_one_with_the_sole_majority_starts(has_other_majority: bool) -> None:
-    class Siblings(Schedule):
+class Restores(Schedule):
+    """A world in which a backup is restored."""
+
+    def restore(self, source: Group, size: int) -> Group:
+        """Writes member 0's directory on a new machine."""
+        machine = self.ray.add()
+        machine.disk[0] = self.model.new_directory(0, machine)
+        return self.model.add_restored(source, machine.disk[0], size)
+
+    def restore_and_serve(self, source: Group) -> tuple[Group, list[Machine]]:
+        """Returns a stopped group of three, and its machines. All are down."""
+        ray, restored = self.ray, self.restore(source, 3)
+        machines = [ray.machines[-1], ray.add(), ray.add()]
+        ray.create_keeper(self.options)
+        assert self.wait(90, lambda: len(restored.committed.configuration.voters()) == 3)
+        self.wait(5)
+        ray.kill_group()
+        ray.records.clear()
+        for machine in machines:
+            ray.remove(machine)
+        return restored, machines
+
+    def add_absent_group(self) -> tuple[Group, list[Machine]]:
+        self.options, self.ray.launch_s = options_of(3), 1.0
+        machines = [self.ray.add() for _ in range(3)]
+        group = self.model.add_group(machines, self.options)
+        for machine in machines:
+            self.ray.remove(machine)
+        return group, machines
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("nodes_up", [1, 3])
+def test_a_restore_with_a_single_voter_neither_beats_its_sibling_nor_gives_way(nodes_up: int, size: int) -> None:
+    """It may have been abandoned before the other members joined, or may hold the latest writes."""
+
+    class Siblings(Restores):
         def script(self) -> None:
-            self.options, self.ray.launch_s, ray, model = options_of(3), 1.0, self.ray, self.model
-            source = model.add_group([lost := ray.add()], self.options)
-            ray.remove(lost)
-
-            def restore() -> Group:
-                machine = ray.add()
-                machine.disk[0] = model.new_directory(0, machine)
-                return model.add_restored(source, machine.disk[0], 3)
-
-            earlier, machines = restore(), [ray.machines[-1], ray.add(), ray.add()]
+            ray, (source, _) = self.ray, self.add_absent_group()
+            _, machines = self.restore_and_serve(source)
+            self.restore(source, size)
+            for machine in machines[:nodes_up]:
+                ray.boot(machine, None)
             ray.create_keeper(self.options)
-            assert self.wait(90, lambda: len(earlier.committed.configuration.voters()) == 3)
-            ray.kill_group()
-            ray.records.clear()
-            if not has_other_majority:
-                for machine in machines:
-                    if 0 not in machine.disk:
-                        ray.remove(machine)
-            later = restore()
-            ray.create_keeper(self.options)
-            assert self.wait(30, lambda: later.is_confirmed or (ray.keeper and ray.keeper.state.rejection))
-            assert (later.is_confirmed, earlier.running) == (not has_other_majority, {})
+            assert self.wait(30, lambda: self.model.serving() or (ray.keeper and ray.keeper.state.rejection))
+            assert (ray.actors, self.model.serving()) == ({}, None)
+            assert "2 different stores" in str(ray.keeper.state.rejection)
 
     Siblings(0).run()
+
+
+@pytest.mark.parametrize("other_nodes_up", [1, 2])
+def test_of_two_restores_of_one_backup_only_one_with_the_sole_majority_starts(other_nodes_up: int) -> None:
+    class Siblings(Restores):
+        def script(self) -> None:
+            ray, (source, _) = self.ray, self.add_absent_group()
+            other, other_machines = self.restore_and_serve(source)
+            in_use, machines = self.restore_and_serve(source)
+            for machine in machines[1:] + other_machines[:other_nodes_up]:
+                ray.boot(machine, None)
+            ray.create_keeper(self.options)
+            assert self.wait(30, lambda: self.model.serving() or (ray.keeper and ray.keeper.state.rejection))
+            assert (self.model.serving(), other.running) == (in_use if other_nodes_up == 1 else None, {})
+
+    Siblings(0).run()
+
+
+@pytest.mark.parametrize("does_majority_return", [False, True])
+def test_a_replaced_cluster_whose_node_comes_first_gives_way(does_majority_return: bool) -> None:
+    class LateSuccessor(Restores):
+        def script(self) -> None:
+            ray, (old, old_machines) = self.ray, self.add_absent_group()
+            in_use, machines = self.restore_and_serve(old)
+            ray.boot(old_machines[0], None)
+            ray.create_keeper(self.options)
+            assert self.wait(30, lambda: ray.keeper and ray.keeper.state.genesis == old.genesis)
+            for machine in machines + (old_machines[1:] if does_majority_return else []):
+                ray.boot(machine, None)
+            assert self.wait(30, self.model.serving)
+            assert (self.model.serving(), old.running) == (in_use, {})
+
+    LateSuccessor(0).run()
 
 
 def test_a_deletion_spares_a_store_that_an_unfinished_start_has_not_found() -> None:

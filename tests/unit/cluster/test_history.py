@@ -157,8 +157,9 @@ def test_without_a_genesis_only_what_holds_nothing_is_deleted(tmp_path: Path) ->
 
 @pytest.mark.parametrize("has_archive", [False, True])
 def test_an_outdated_store_spares_the_only_copy_of_its_successor(tmp_path: Path, has_archive: bool) -> None:
-    write(tmp_path, {"0": A, "1": restored(B), "2.aside-ab": restored(A)})
-    assert left_by_deletion(tmp_path, OwnData(A, has_archive=has_archive)) == ([] if has_archive else ["1"])
+    write(tmp_path, {"0": A, "1": restored(B), "2.aside-ab": restored(A), "3.founding": restored(A)})
+    spared = [] if has_archive else ["1", "2.aside-ab"]
+    assert left_by_deletion(tmp_path, OwnData(A, has_archive=has_archive)) == spared
 
 
 def test_a_directory_that_has_taken_the_place_of_a_chosen_one_is_not_deleted(tmp_path: Path) -> None:
