@@ -177,9 +177,9 @@ class TestAServersReadings:
 
     @pytest.mark.parametrize(("logged_start", "takes_writes"), [(0, False), (2, False), (1, True)])
     def test_a_server_that_restarts_in_a_running_store_waits_only_for_a_majority(
-        self, store: Store, logged_start: int, takes_writes: bool
+        self, logged_start: int, takes_writes: bool
     ) -> None:
-        machines = Machines(1, NOON_MS)
+        machines, store = Machines(1, NOON_MS), Store()
         server = StoreServer("g", MemberId(0), KVMachine.from_settings, None, Mock(), Mock())
         server.store, server.wall_clocks = store.machine, machines.clocks
         if logged_start:
