@@ -26,7 +26,7 @@ from raft_actors.peer.actor import CONCURRENCY_GROUPS, RayPeer, peer_actor_optio
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.protocol.entries import supersedes
 from raft_actors.storage.directory import write_stopped
-from raft_actors.storage.inspection import member_path, quarantine
+from raft_actors.storage.inspection import STAGING_SUFFIX, is_recovery_interrupted, member_path, quarantine
 from raft_actors.storage.restoring import RestoreTarget, RestoreWriter
 from raft_actors.storage.wal import FileStorage
 from tests.support import error_cases
@@ -219,7 +219,9 @@ def interrupt_recovery(name: str, data_dir: str) -> None:
     with RestoreWriter(place, found.genesis, (MemberId(0),), None) as restoring:
         restoring.finish(found.entries, found.hard_state.term)
     assert supersedes(restoring.genesis, found.genesis)
-    quarantine(path, group=name, member_id=MemberId(0), directory_id=found.incarnation.directory_id)
+    old_id, staged = found.incarnation.directory_id, path + STAGING_SUFFIX
+    quarantine(path, group=name, member_id=MemberId(0), directory_id=old_id, successor=staged)
+    assert is_recovery_interrupted(path, group=name, member_id=MemberId(0))
     old.close()
 
 
