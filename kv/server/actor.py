@@ -13,15 +13,19 @@ handle. Unlike a client, they do not look for the leader.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Final
+
+from ray.exceptions import RayError
 
 from raft_actors.client.operation import ClientSession, Request
+from raft_actors.common.clock import lease_clock_ms
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, DiskFull, IncompatibleVersion, LogFull, OperationError, Superseded
 from raft_actors.kv.config import decode_genesis_settings, decode_settings, encode_settings, without_quota
@@ -32,6 +36,8 @@ from raft_actors.kv.protocol.values import opened
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.server.store_server import TIMEOUT_MS, StoreServer
 from raft_actors.kv.server.wall_clocks import WallClocks
+from raft_actors.network.actors import find_actor, members_with
+from raft_actors.network.names import peer_name
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import NotLeader
 from raft_actors.protocol.batches import ClientId, SessionExpired, encode_batch
@@ -55,6 +61,11 @@ from raft_actors.server.actor import ApplicationActor
 from raft_actors.server.machine import Succession
 from raft_actors.server.settings import HostLimits
 
+ASK_EVERY_S: Final = 30.0
+"""Seconds between two rounds of questions for the peers' wall clocks."""
+RETRY_S: Final = (0.05, 2.0)
+"""Shortest and longest pause between those rounds while too few peers have answered."""
+
 
 class KVServer(ApplicationActor):
     """One member of a store. Pickled values are not opened here: they come back as `kv.types.Encoded`."""
@@ -71,7 +82,7 @@ class KVServer(ApplicationActor):
         start_id: int = 0,
     ) -> None:
         super().__init__(group, member_id, machine, limits, start_id)
-        self._server.wall_clocks = WallClocks(start_id) if start_id else None
+        self._server.wall_clocks = WallClocks(start_id, lease_clock_ms, _wall_ms) if start_id else None
         self._session = ClientSession(ClientId(os.urandom(16)), opens=0)
         """The session in which the direct calls `put`, `append` and `delete` are submitted."""
 
@@ -80,7 +91,7 @@ class KVServer(ApplicationActor):
 
     async def run(self) -> None:
         if not self._running and (clocks := self._server.wall_clocks) is not None:
-            self._ports.spawn(self._keep_running(partial(clocks.ask_for_ever, self._group)))
+            self._ports.spawn(self._keep_running(partial(_ask_for_ever, clocks, self._group)))
         await super().run()
 
     async def overdue_key_count(self) -> int:
@@ -219,3 +230,37 @@ class KVServer(ApplicationActor):
     def check_settings(settings: bytes) -> None:
         with contextlib.suppress(ConfigError, Malformed):  # not a store at all, which its members will say
             decode_genesis_settings(settings)
+
+
+# -- the members' wall clocks ------------------------------------------------------------------------------------------
+
+
+def _wall_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+async def _ask_for_ever(clocks: WallClocks, group: str) -> None:
+    """Keeps the peers' answers fresh. No peer has more than one open question."""
+
+    async def ask(member_id: MemberId, peer: Any) -> None:
+        with contextlib.suppress(RayError):  # the next round asks again
+            await clocks.ask(member_id, peer)
+
+    peers: dict[MemberId, Any] = {}
+    questions: dict[MemberId, asyncio.Task[None]] = {}
+    pause_s = RETRY_S[0]
+    while True:
+        with contextlib.suppress(RayError):  # Ray's head is down: keep the handles
+            peers = await asyncio.to_thread(_find_peers, group)
+        for member_id, peer in peers.items():
+            if member_id not in questions or questions[member_id].done():
+                questions[member_id] = asyncio.create_task(ask(member_id, peer))
+        await asyncio.sleep(pause_s)
+        pause_s = min(1.1 * pause_s, RETRY_S[1])  # slowly, because a start is waiting
+        if not clocks.awaits_answers():
+            await asyncio.sleep(ASK_EVERY_S)
+
+
+def _find_peers(group: str) -> dict[MemberId, Any]:
+    found = {member_id: find_actor(peer_name(group, member_id)) for member_id in members_with(group, "peer")}
+    return {member_id: peer for member_id, peer in found.items() if peer is not None}

@@ -8,28 +8,17 @@ and the state machine counts a stop from one start's latest time to the next sta
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import math
-import time
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from ray.exceptions import RayError
-
-from raft_actors.common.clock import lease_clock_ms
 from raft_actors.core.configuration import majority
 from raft_actors.core.log_time import SERVED_MS
 from raft_actors.core.types import MemberId
 from raft_actors.kv.protocol.commands import NO_READING, WALL_MS_MAX, ClockReading
-from raft_actors.network.actors import find_actor, members_with
-from raft_actors.network.names import peer_name
 
 REUSE_MS: Final = 250
 """For how long one reading serves, so that a busy store logs only a few in a second."""
-ASK_EVERY_S: Final = 30.0
-RETRY_S: Final = (0.05, 2.0)
-"""Shortest and longest pause between two rounds of questions while too few peers have answered."""
 ANSWER_VALID_MS: Final = 300_000
 """For how long an answer is used. Clocks drift apart meanwhile."""
 PROMPT_MS: Final = 100
@@ -52,12 +41,7 @@ class _Answer(NamedTuple):
 class WallClocks:
     """What one server knows of the members' wall clocks. Used on one event loop."""
 
-    def __init__(
-        self,
-        start_id: int,
-        now_ms: Callable[[], int] = lease_clock_ms,
-        wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
-    ) -> None:
+    def __init__(self, start_id: int, now_ms: Callable[[], int], wall_ms: Callable[[], int]) -> None:
         self._start_id, self._now_ms, self._wall_ms = start_id, now_ms, wall_ms
         self._answers: dict[MemberId, _Answer] = {}
         self._member_count = 0
@@ -109,35 +93,16 @@ class WallClocks:
         return ClockReading(self._start_id, *(min(max(0, each), WALL_MS_MAX) for each in (earliest_ms, latest_ms)))
 
     async def ask(self, member_id: MemberId, peer: Any) -> None:
-        """Asks one peer for its wall clock. Waits for as long as that peer is paused or restarting."""
-        with contextlib.suppress(RayError):  # the next round asks again
-            for _ in range(ATTEMPTS_MAX):
-                sent_ms = self._now_ms()
-                wall_ms, member_count = await peer.wall_clock.remote()
-                if (now_ms := self._now_ms()) - sent_ms <= PROMPT_MS:
-                    break
-            self._answers[member_id] = _Answer(wall_ms - now_ms, wall_ms - sent_ms, now_ms)
-            self._member_count, self._reading = member_count or self._member_count, NO_READING
-            if self.reading() != NO_READING:
-                self._wait_at_most(0 if len(self._answers) >= self._member_count else LAST_PEERS_MS)
+        """Asks one peer for its wall clock. Waits while that peer is paused or restarting, and raises Ray's errors."""
+        for _ in range(ATTEMPTS_MAX):
+            sent_ms = self._now_ms()
+            wall_ms, member_count = await peer.wall_clock.remote()
+            if (now_ms := self._now_ms()) - sent_ms <= PROMPT_MS:
+                break
+        self._answers[member_id] = _Answer(wall_ms - now_ms, wall_ms - sent_ms, now_ms)
+        self._member_count, self._reading = member_count or self._member_count, NO_READING
+        if self.reading() != NO_READING:
+            self._wait_at_most(0 if len(self._answers) >= self._member_count else LAST_PEERS_MS)
 
-    async def ask_for_ever(self, group: str) -> None:
-        """Keeps the answers fresh. No peer has more than one open question."""
-        peers: dict[MemberId, Any] = {}
-        questions: dict[MemberId, asyncio.Task[None]] = {}
-        pause_s = RETRY_S[0]
-        while True:
-            with contextlib.suppress(RayError):  # Ray's head is down: keep the handles
-                peers = await asyncio.to_thread(_find_peers, group)
-            for member_id, peer in peers.items():
-                if member_id not in questions or questions[member_id].done():
-                    questions[member_id] = asyncio.create_task(self.ask(member_id, peer))
-            await asyncio.sleep(pause_s)
-            pause_s = min(1.1 * pause_s, RETRY_S[1])  # slowly, because a start is waiting
-            if self._now_ms() >= self._ready_at_ms and self.reading() != NO_READING:
-                await asyncio.sleep(ASK_EVERY_S)
-
-
-def _find_peers(group: str) -> dict[MemberId, Any]:
-    found = {member_id: find_actor(peer_name(group, member_id)) for member_id in members_with(group, "peer")}
-    return {member_id: peer for member_id, peer in found.items() if peer is not None}
+    def awaits_answers(self) -> bool:
+        return self._now_ms() < self._ready_at_ms or self.reading() == NO_READING
