@@ -601,9 +601,10 @@ class TestTheHtmlReport:
         assert ">1,234.568</td>" in (tmp_path / "page.html").read_text()
 
     def test_columns_of_numbers_sort_as_numbers(self, page: str) -> None:
-        values = re.findall('data-value="([^"]*)"', page)
-        assert len(values) > 20
-        assert all(math.isfinite(float(value)) for value in values)
+        cells = re.findall('data-value="([^"]*)">([^<]*)', page)
+        assert len(cells) > 20
+        assert {value for value, text in cells if text == "failed"} == {"Infinity"}
+        assert all(math.isfinite(float(value)) for value, text in cells if text != "failed")
 
     @pytest.mark.usefixtures("without_pixels")
     def test_a_comparison_page_states_its_verdict(self, killed: Run, tmp_path: Path) -> None:
