@@ -25,7 +25,7 @@ from raft_actors.client.operation import OperationKind, OperationReport, RawRequ
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient
 from raft_actors.common.clock import REAL, ClientRuntime, Worker
-from raft_actors.core.read_lease import RATE_PERCENT_MAX
+from raft_actors.core.types import RATE_PERCENT_MAX
 from raft_actors.errors import OperationError, RaftActorsError, Superseded
 from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
 from raft_actors.kv.protocol.leases import encode_renew

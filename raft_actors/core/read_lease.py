@@ -24,17 +24,9 @@ waits. ADR 34 in docs/internals/decisions.md has the full proof.
 
 from __future__ import annotations
 
-from typing import Final
-
 from raft_actors.core.entries import READ_LEASE_MS
 from raft_actors.core.state import Leading, ReadLeaseHolder, State
-from raft_actors.core.types import LogIndex
-
-RATE_PERCENT_MAX: Final = 120
-"""How fast one machine's clock may run, against another's: the one bound for all that a holder times, which is read
-leases, and the store's leases, locks and claims. By default chrony slews a clock by up to a twelfth, in either
-direction, and 13/11 is 118 %."""
-
+from raft_actors.core.types import RATE_PERCENT_MAX, LogIndex
 
 # -- 1. each member outwaits the leases in its log -------------------------------------------------------------------
 

@@ -30,6 +30,11 @@ RpcId = NewType("RpcId", int)
 RequestId = NewType("RequestId", int)
 """Number that the peer gives to one received request, so that its one reply finds the way back."""
 
+RATE_PERCENT_MAX: Final = 120
+"""How fast one machine's clock may run, against another's: the one bound for all that a holder times, which is read
+leases, and the store's leases, locks and claims. By default chrony slews a clock by up to a twelfth, in either
+direction, and 13/11 is 118 %."""
+
 DIRECTORY_ID_BYTES: Final = 16
 
 EMPTY_SLOT: Final = DirectoryId(bytes(DIRECTORY_ID_BYTES))
