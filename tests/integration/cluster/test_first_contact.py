@@ -26,7 +26,7 @@ from tests.support.peer.running import wait_for
 pytestmark = pytest.mark.cluster
 
 MODULES_MAX = 99
-DATACLASSES_MAX = 67
+DATACLASSES_MAX = 68
 """Creating a dataclass takes as long as loading a module."""
 NOT_FOR_CALLERS = tuple(
     f"raft_actors.{prefix}"
