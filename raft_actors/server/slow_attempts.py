@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from raft_actors.protocol.batches import ClientId
+from raft_actors.protocol.batches import NO_SESSION, ClientId
 from raft_actors.protocol.client_messages import Attempt, Done, SlowAttempt
 
 SLOW_US: Final = 100_000
@@ -60,7 +60,8 @@ class SlowAttempts:
             slow = SlowAttempt(index=earlier.index, wait_us=earlier.wait_us, apply_us=earlier.apply_us)
             return replace(done, earlier=slow)
         self._latest = batch, done
-        if took_us >= SLOW_US and batch not in self._kept:
+        # Batches without a session all have one id, so an equal one is a new write, such as that of the next start.
+        if took_us >= SLOW_US and batch not in self._kept and batch[0] != NO_SESSION:
             self._kept[batch] = _Kept(xxh3_64_intdigest(attempt.batch), done)
             self._result_bytes += len(done.results)
             while len(self._kept) > BATCHES_MAX or self._result_bytes > RESULT_BYTES_MAX:

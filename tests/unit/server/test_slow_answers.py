@@ -7,8 +7,9 @@ from dataclasses import replace
 
 import pytest
 
+from raft_actors.cluster.caller.first_write import empty_write
 from raft_actors.core.types import LogIndex
-from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, Unknown, encode_query
+from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, Unknown, decode_submit, encode_query
 from raft_actors.server.reads import SLOW_ANSWER_BYTES_MAX, SLOW_ANSWERS_MAX, SLOW_QUERY_S, SlowAnswers
 from raft_actors.server.slow_attempts import BATCHES_MAX, RESULT_BYTES_MAX, SLOW_US, SlowAttempts
 from tests.support.server.builders import Journal, attempt, done
@@ -70,6 +71,14 @@ def test_a_slow_writes_answer_is_only_for_the_same_bytes_in_the_same_cluster() -
     assert attempts.get(attempt(1, b"slow", number=2), b"restored") is None
     assert attempts.get(attempt(1, b"other", number=2), b"cluster") is None
     assert attempts.get(attempt(2, b"quick", number=2), b"cluster") is None
+
+
+def test_a_start_never_gets_the_answer_to_an_earlier_starts_write() -> None:
+    """It would take that answer for proof that a majority commits now."""
+    attempts = SlowAttempts()
+    earlier, later = (decode_submit(empty_write(number))[0] for number in (1, 2))
+    attempts.note(earlier, SLOW_DONE)
+    assert attempts.get(later, b"cluster") is None
 
 
 @pytest.mark.parametrize(("size_bytes", "kept_count"), [(0, BATCHES_MAX), (RESULT_BYTES_MAX // 2, 2)])
