@@ -69,7 +69,7 @@ class SlowMember:
     def start(self, timeout_s: Timeout) -> None:
         self.patch(
             first_write,
-            ask=lambda *_, **__: None,
+            ask=lambda _, method, **__: 0 if method == "overdue_key_count" else None,
             members_of=lambda _: [0],
             begin_named=lambda *_: None,
             group_status=lambda *_: (),
