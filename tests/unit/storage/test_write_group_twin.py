@@ -87,7 +87,7 @@ class File:
 def record_at(data: bytes, at: int, chain: int) -> Record | None:
     """magic 2, version 1, type 1, length 4, index 8, term 8, body, CRC32 of all that from the chain on."""
     head = data[at : at + 24]
-    if len(head) < 24 or head[:3] != b"\xd7R\x07":
+    if len(head) < 24 or head[:3] != b"\xd7R\x08":
         return None
     kind, length, index, term = struct.unpack("<BIQQ", head[3:])
     body, tail = data[at + 24 : at + 24 + length], data[at + 24 + length : at + 28 + length]
