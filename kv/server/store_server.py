@@ -15,7 +15,6 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol import commands
-from raft_actors.kv.protocol.commands import NO_READING
 from raft_actors.kv.protocol.watch import HOLD_MS, encode_answer
 from raft_actors.kv.server.change_log import Watched, Watchers
 from raft_actors.kv.server.machine import KVMachine
@@ -65,10 +64,7 @@ class StoreServer(Server):
             self.wall_clocks.note_election_timeout(attached.election_ms)
 
     def takes_writes(self) -> bool:
-        if self.wall_clocks is None or self.wall_clocks.admits_write():
-            return True
-        # Once the state has counted its last stop, a restarted server must not keep renewals waiting for a dead member.
-        return self.wall_clocks.reading().start_id == self.store.key_clock.start_id != NO_READING.start_id
+        return self.wall_clocks is None or self.wall_clocks.admits_write(self.store.key_clock.start_id)
 
     def preface(self) -> Sequence[bytes]:
         """A new store first skips to the clock, so that its versions are above those of a deleted store. And every

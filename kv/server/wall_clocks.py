@@ -65,16 +65,19 @@ class WallClocks:
     def _wait_at_most(self, wait_ms: int) -> None:
         self._ready_at_ms = min(self._ready_at_ms, self._now_ms() + wait_ms)
 
-    def admits_write(self) -> bool:
+    def admits_write(self, logged_start_id: int = 0) -> bool:
         """Whether the server may take a write. If a start's first write had no reading, its stop would not count.
 
         The patience begins only with a write, because a restored group has a leader long before its other members.
+
+        `logged_start_id` is the start that took the log's last reading. If that is this start, the stop is counted
+        already, so the server waits only for a majority. A dead member must not hold up the renewals of leases.
         """
         if not self._is_ready:
             if self._has_leader:
                 self._wait_at_most(PATIENCE_MS)
             self._is_ready = self._now_ms() >= self._ready_at_ms
-        return self._is_ready
+        return self._is_ready or (logged_start_id == self._start_id and self.reading() != NO_READING)
 
     def reading(self) -> ClockReading:
         """Returns the bounds on the present time, or `NO_READING` unless a majority of the peers has answered."""
