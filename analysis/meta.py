@@ -78,7 +78,8 @@ def _runs_in(folder: Path) -> list[Path]:
     level deeper."""
 
     def age(meta: Path) -> tuple[str, int]:
-        # A name outlasts a copy, which changes the files' times. Those order renamed runs, and runs of one second.
+        # Copying a run changes its files' modification times, so sort by the timestamp in the run's name. The
+        # modification time breaks ties, and replaces the timestamp if the run was renamed.
         written_ns, dated = meta.lstat().st_mtime_ns, DATED.match(meta.relative_to(folder).parts[0])
         return dated[0] if dated else time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(written_ns // 10**9)), written_ns
 

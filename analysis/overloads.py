@@ -61,6 +61,6 @@ def overload_warning(events: pd.DataFrame) -> str | None:
 
 
 def log_overload(directory: Path, events: pd.DataFrame) -> None:
-    """Warns whoever loads the run, since the numbers that they compute in pandas carry no warning."""
+    """Logs a warning if a machine was overloaded. A user who reads only the dataframes would not notice otherwise."""
     if (warning := overload_warning(events)) is not None:
         LOG.warning("%s", printable(f"run {directory.name}: {warning}"))

@@ -1,4 +1,4 @@
-"""Reads the wall clock for the log, in such a way that one machine's wrong clock expires no key early.
+"""Computes bounds on the wall-clock time from several members, so that one wrong clock cannot expire keys early.
 
 Each server asks the members' peers for their wall clocks now and then, and keeps each answer as an offset from its own
 lease clock, which nobody sets. A *reading* is the earliest and the latest time by all these clocks and its own. If any
