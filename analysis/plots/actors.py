@@ -23,9 +23,9 @@ from raft_actors.analysis.actor_processes import ActorProcess
 from raft_actors.analysis.arguments import require_run
 from raft_actors.analysis.plots.figures import MARKERS, SERIES, axes_for, latency_axis, over_time
 from raft_actors.analysis.plots.text import literal
-from raft_actors.analysis.plots.time_axis import end_ns
 from raft_actors.analysis.run import Run, processes_of
 from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, by_collection, call_times
+from raft_actors.analysis.stats.gaps import end_ns
 from raft_actors.analysis.wording import PHASE_NAMES, actor_name, counted, main_phase, number
 from raft_actors.common.checks import checked
 

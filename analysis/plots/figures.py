@@ -43,7 +43,6 @@ from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.plots.time_axis import (
     STEP,
     character_ns,
-    end_ns,
     hatch_disturbances,
     mark_leaders,
     name_faults,
@@ -52,7 +51,7 @@ from raft_actors.analysis.plots.time_axis import (
 from raft_actors.analysis.run import Run, cached, origin_of, with_cache
 from raft_actors.analysis.stats.failures import is_answered, is_failure, ranked_latencies
 from raft_actors.analysis.stats.faults import program_ops
-from raft_actors.analysis.stats.gaps import end_of, gaps_of_run
+from raft_actors.analysis.stats.gaps import end_ns, end_of, gaps_of_run
 from raft_actors.analysis.stats.replication import TOGETHER_NS, replication_lag, snapshots
 from raft_actors.analysis.stats.roles import ABSENT, SILENT_NS, spans_of
 from raft_actors.analysis.stats.seeds import SEED

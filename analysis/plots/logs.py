@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from typing import Any, Final
 
 import pandas as pd
@@ -12,8 +11,9 @@ from matplotlib.patches import Patch, Rectangle
 
 from raft_actors.analysis.plots.figures import axes_for
 from raft_actors.analysis.plots.text import literal
-from raft_actors.analysis.plots.time_axis import end_ns
 from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.gaps import end_ns
+from raft_actors.analysis.stats.logs import MemberLog, log_at
 from raft_actors.analysis.stats.parts import require_parts
 from raft_actors.analysis.stats.roles import spans_of
 from raft_actors.common.checks import checked, number
@@ -29,55 +29,6 @@ STYLES: Final[dict[str, dict[str, Any]]] = {
 }
 INSTANT_NS: Final = 999
 """Added to `at_s`, so that the plot includes simultaneous changes, which a simulation records 1 ns apart."""
-
-
-@dataclass(slots=True)
-class MemberLog:
-    """A member's log at one moment."""
-
-    first_index: int
-    last_index: int
-    synced_index: int
-    commit_index: int
-    ranges: list[tuple[int, int, int]]
-    """The first index, the last index and the term of entries. A later range overrides an earlier one."""
-
-    def term_at(self, index: int) -> int | None:
-        return next((term for first, last, term in reversed(self.ranges) if first <= index <= last), None)
-
-    def state_at(self, index: int) -> str:
-        """Returns a key of `STYLES`."""
-        if index < self.first_index:
-            return "in a snapshot"
-        if index <= self.commit_index:
-            return "known to be committed"
-        return "synced" if index <= self.synced_index else "only in memory"
-
-
-def replay(rows: pd.DataFrame) -> MemberLog | None:
-    """Rebuilds one member's log from its rows of `run.logs`. Returns None without a "listed" row to start from."""
-    listings = rows[rows["kind"] == "listed"][["first_index", "last_index", "synced_index", "commit_index"]].dropna()
-    if listings.empty:
-        return None
-    first, last, synced, committed = map(int, listings.iloc[-1])
-    log = MemberLog(first, last, synced, committed, [])
-    changes = rows[rows.index > listings.index[-1]][["kind", "first_index", "last_index", "term"]]
-    for kind, first, last, term in changes.itertuples(index=False):
-        match kind:
-            case "held" | "appended":
-                log.ranges.append((first, last, term))
-                log.last_index = last
-            case "truncated":
-                log.last_index, log.synced_index = first - 1, min(log.synced_index, first - 1)
-            case "synced":
-                log.synced_index = last
-            case "committed":
-                log.commit_index = last
-            case "compacted":
-                log.first_index = last + 1
-            case _:
-                pass  # a listing without its indexes
-    return log
 
 
 @checked(at_s=number("seconds since the run began, at least 0", lambda s: 0 <= s < math.inf))
@@ -105,7 +56,7 @@ def plot_logs(run: Run, at_s: float | None = None, *, first_index: int | None = 
     end = end_ns(require_parts(run))
     at_ns = end if at_s is None else round(min(at_s * 1e9 + INSTANT_NS, end))
     by_member: Any = run.logs.groupby("member")
-    logs = {member: replay(rows[rows["t_change"] <= at_ns]) for member, rows in by_member}
+    logs = {member: log_at(rows, at_ns) for member, rows in by_member}
     longest = max((log.last_index for log in logs.values() if log), default=0)
     first = first_index or max(1, longest - INDEXES_MAX + 1)
     indexes = range(first, min(first + INDEXES_MAX, longest + 1))
@@ -133,9 +84,18 @@ def plot_logs(run: Run, at_s: float | None = None, *, first_index: int | None = 
 
 def _draw_entry(axes: Axes, lane: int, log: MemberLog, index: int) -> str:
     """Returns the entry's state."""
-    state, term = log.state_at(index), log.term_at(index) if index >= log.first_index else None
+    state, term = _state_at(log, index), log.term_at(index) if index >= log.first_index else None
     colour = "white" if term is None else TERM_COLOURS[term % len(TERM_COLOURS)]
     axes.add_patch(Rectangle((index - 0.44, lane - 0.38), 0.88, 0.76, facecolor=colour, **STYLES[state]))
     if term is not None:
         axes.text(index, lane, str(term), ha="center", va="center", fontsize=9)
     return state
+
+
+def _state_at(log: MemberLog, index: int) -> str:
+    """Returns a key of `STYLES`."""
+    if index < log.first_index:
+        return "in a snapshot"
+    if index <= log.commit_index:
+        return "known to be committed"
+    return "synced" if index <= log.synced_index else "only in memory"

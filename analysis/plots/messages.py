@@ -23,9 +23,10 @@ from raft_actors.analysis.arguments import clock_bound, require_run
 from raft_actors.analysis.frames import detail
 from raft_actors.analysis.plots.figures import ROLES, axes_for
 from raft_actors.analysis.plots.text import literal
-from raft_actors.analysis.plots.time_axis import FAULTS, LABEL_PT, PT_PER_INCH, end_ns
+from raft_actors.analysis.plots.time_axis import FAULTS, LABEL_PT, PT_PER_INCH
 from raft_actors.analysis.run import Run, gaps_of, trimmed_until_ns
 from raft_actors.analysis.stats.faults import KILLS, fault_ends
+from raft_actors.analysis.stats.gaps import end_ns
 from raft_actors.analysis.stats.roles import RolePeriod, spans_of
 from raft_actors.analysis.wording import counted, duration, fault_name
 from raft_actors.common.checks import checked, number

@@ -48,13 +48,13 @@ from raft_actors.analysis.plots.figures import (
 from raft_actors.analysis.plots.messages import election_after_fault, plot_messages
 from raft_actors.analysis.plots.page import answers, command, headline, picture, table, write_page
 from raft_actors.analysis.plots.sweep import plot_sweep, swept_parameter
-from raft_actors.analysis.plots.time_axis import end_ns
 from raft_actors.analysis.plots.violation import timeline_of
 from raft_actors.analysis.run import Run, origin_of, processes_of, with_cache
 from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, call_times, host_deaths
 from raft_actors.analysis.stats.comparison import ONLY_IN, compare
 from raft_actors.analysis.stats.disturbances import WARNING, stalls
 from raft_actors.analysis.stats.faults import NO_FAULT, fault_sets, program_ops
+from raft_actors.analysis.stats.gaps import end_ns
 from raft_actors.analysis.stats.member_changes import with_changes
 from raft_actors.analysis.stats.outages import distributions, leader_gaps, unavailability
 from raft_actors.analysis.stats.parts import (

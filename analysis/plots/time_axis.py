@@ -24,7 +24,7 @@ from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.disturbances import DISTURBED, disturbances
 from raft_actors.analysis.stats.faults import aftermaths, effect_ends, fault_ends, marked_steps, new_leaders
-from raft_actors.analysis.stats.gaps import run_end
+from raft_actors.analysis.stats.gaps import end_ns
 from raft_actors.analysis.stats.member_changes import with_changes
 from raft_actors.analysis.stats.outages import unavailability
 from raft_actors.analysis.wording import fault_name, number
@@ -78,13 +78,6 @@ def _marks(run: Run) -> list[_Mark]:
 
 
 @cached
-def end_ns(run: Run) -> int:
-    """Returns where the axis ends: with the run, or with its last row if it was cut off."""
-    columns = (run.samples["t_sample"], run.faults["t_start"], run.calls["t_start"])
-    others = [times.max() for times in columns if len(times)]
-    return int(max(run_end(run.ops, run.events, run.meta.get("t_end")), *others, 1))
-
-
 def mark_leaders(axes: Axes, run: Run) -> list[Artist]:
     """Draws a dotted line for each new leader. Returns the legend's entries."""
     moments, _ = new_leaders(run)

@@ -82,6 +82,13 @@ def run_end(ops: pd.DataFrame, events: pd.DataFrame, t_end: int | None) -> int:
     return max(known if t_end is None else [*known, t_end], default=0)
 
 
+def end_ns(run: Run) -> int:
+    """Returns the run's end, or the time of its last row if it was cut off."""
+    columns = (run.samples["t_sample"], run.faults["t_start"], run.calls["t_start"])
+    others = [times.max() for times in columns if len(times)]
+    return int(max(run_end(run.ops, run.events, run.meta.get("t_end")), *others, 1))
+
+
 def _waiting_since(ops: pd.DataFrame) -> Any:
     """Returns when each operation began to wait for the store. A value that is slow to pickle is no outage."""
     invoked_ns = ops["t_invoke"].to_numpy("int64")

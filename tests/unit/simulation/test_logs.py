@@ -8,7 +8,7 @@ import pytest
 from matplotlib.figure import Figure
 
 from raft_actors import RaftConfig, analysis, simulate
-from raft_actors.analysis.plots.logs import replay
+from raft_actors.analysis.stats.logs import log_at
 from raft_actors.core.types import LogIndex
 
 
@@ -42,7 +42,7 @@ def test_the_rows_follow_truncations_snapshots_and_crashes() -> None:
     assert logs["kind"].value_counts().all()
     assert "state_replaced" in {*sim.run.events["kind"]}
     for member, at_s, true in seen:
-        found = replay(logs[(logs["member"] == member) & (logs["t_change"] < at_s * 1e9 + 999)])
+        found = log_at(logs[logs["member"] == member], round(at_s * 1e9) + 998)
         assert found is not None
         terms = {index: found.term_at(index) for index in range(found.first_index, found.last_index + 1)}
         assert (terms, found.synced_index, found.commit_index) == true, (member, at_s)
