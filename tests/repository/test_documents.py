@@ -98,7 +98,7 @@ def test_a_guide_page_has_only_the_kinds_of_code_block_that_the_tests_run(page: 
 
 @pytest.mark.parametrize("folder", ["guide", "operations", "reference", "addons"])
 def test_the_table_cells_of_the_guides_and_the_reference_are_short(folder: str) -> None:
-    pages = [page for page in (DOCS / folder).rglob("*.md") if page.name != "upgrade.md"]  # its cells list names
+    pages = (DOCS / folder).rglob("*.md")
     assert not {ids(page): cells for page in pages if (cells := long_cells(page.read_text()))}
 
 

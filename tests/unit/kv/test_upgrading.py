@@ -1,4 +1,4 @@
-"""Release 3.0 has removed old names and arguments. The page on upgrading has a working replacement for each."""
+"""Release 3.0 has removed old names and arguments. The changelog has a working replacement for each."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ NAMES_OF_1_1 = """
     testing value_of verify_archive version_of
 """
 OLD_NAMES = {*NAMES_OF_1_1.split()} - {*kv.__all__}
-PAGE = (ROOT / "docs/operations/upgrade.md").read_text("utf-8")
+PAGE = (ROOT / "CHANGELOG.md").read_text("utf-8")
 
 
 def test_the_page_says_where_each_removed_name_is_now() -> None:

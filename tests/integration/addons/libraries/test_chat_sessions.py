@@ -132,7 +132,7 @@ def test_a_session_keeps_20_turns_without_instructions_and_one_timer(chat: ChatI
 
 
 @pytest.mark.parametrize("first", ["night", "turn"])
-def test_a_session_of_release_2_1_continues_after_the_upgrade_pages_steps_and_its_nightly_timer_ends(
+def test_a_session_of_release_2_1_continues_after_the_changelogs_steps_and_its_nightly_timer_ends(
     old_session: None,
     kv_store: kv.Client,
     kv_clock: ManualClock,
@@ -140,7 +140,7 @@ def test_a_session_of_release_2_1_continues_after_the_upgrade_pages_steps_and_it
     first: str,
 ) -> None:
     assert stored_messages(kv_store) == ["s/t/idle", "s/t/night"]
-    page = (DOCS / "operations" / "upgrade.md").read_text().partition("## The agent service")[2]
+    page = (DOCS.parent / "CHANGELOG.md").read_text().partition("## The agent service")[2]
     method, call = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[:2]
     exec(call, {"sessions": ChatInMemory(method).sessions})
     chat = ChatInMemory()
