@@ -9,6 +9,7 @@ The contract. `step.step(state, event)` is the entry point; no other code writes
 raises only AssertionError for a broken invariant, after which the state must not be used. Read in this order:
 
 what exists         types, entries, messages, events, effects
+what can be varied  rules (quorums, and three more decisions that a simulation may change), settings
 what a peer knows   log, configuration, progress, state
 the entry point     step: which rule an event goes to
 what rules share    persistence (writes, and what waits for them), roles (Raft §5.1)

@@ -1,4 +1,4 @@
-"""The history of the group's membership, as one peer's log records it; and the arithmetic of majorities.
+"""The history of the group's membership, as one peer's log records it; and the size of a majority.
 
 Configuration entries list the members. The newest in the log is in force, committed or not (dissertation §4.1).
 persistence.py updates the history as the log changes; elections and replication read it to find the voters. A voter is
@@ -7,7 +7,7 @@ identified by the id of its data directory.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from raft_actors.core.entries import Configuration, Entry, Member
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId
@@ -103,12 +103,3 @@ def majority(voter_count: int) -> int:
     """
     assert voter_count > 0, "no majority: the configuration in force has no voter"
     return voter_count // 2 + 1
-
-
-def majority_reached(values: Sequence[int]) -> int:
-    """The highest number that a majority of the voters has reached; `values` holds one number for each voter.
-
-    For example, if three voters have stored the entries up to 9, 7 and 4, a majority has reached 7.
-    """
-    ranked = sorted(values, reverse=True)
-    return ranked[majority(len(ranked)) - 1]

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Entry, Noop
 from raft_actors.core.progress import Progress
 from raft_actors.core.state import Leading, State
@@ -49,7 +48,7 @@ def voters_with_space(
 
 
 def shortage(state: State, leading: Leading, write_class: WriteClass, size_bytes: int, now_ms: int) -> list[FreeSpace]:
-    """If no majority has space for such an entry, returns the free space of each member that lacks it; else []."""
+    """If no commit quorum has space for such an entry, returns the free space of each member that lacks it; else []."""
     if state.free_space is None and all(progress.free_space is None for progress in leading.progress.values()):
         return []
     configuration = state.configurations.in_force
@@ -57,7 +56,7 @@ def shortage(state: State, leading: Leading, write_class: WriteClass, size_bytes
     count = len(voters_with_space(state, leading, write_class, size_bytes, now_ms))
     if ours_fits and configuration.is_voter(state.directory_id):
         count += 1
-    if count >= majority(len(configuration.voters())):
+    if count >= state.rules.commit_quorum(len(configuration.voters())):
         return []
     reports = [
         each.free_space for each in _other_voters(state, leading) if not _fits(state, each, write_class, size_bytes)

@@ -45,8 +45,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raft_actors.core.configuration import majority_reached
 from raft_actors.core.free_space import is_out_of_space
+from raft_actors.core.rules import commit_quorum_reached
 from raft_actors.core.state import Leading, State, per_voter
 from raft_actors.core.types import EntryId
 
@@ -80,7 +80,8 @@ def count_log_time(state: State, leading: Leading, now_ms: int) -> None:
     if now_ms <= leading.counted_ms:
         return
     gap_max_ms = state.settings.election_timeout_ms_min
-    answered_ms = majority_reached(per_voter(state, leading, now_ms, lambda progress: progress.last_answer_ms))
+    answers_ms = per_voter(state, leading, now_ms, lambda progress: progress.last_answer_ms)
+    answered_ms = commit_quorum_reached(state.rules, answers_ms)
     counts_until_ms = min(now_ms, answered_ms + gap_max_ms)
     served_until_ms = (
         leading.counted_ms if leading.served_ms is None else leading.served_ms + max(SERVED_MS, gap_max_ms)

@@ -71,7 +71,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import assert_never
 
-from raft_actors.core.configuration import majority
 from raft_actors.core.effects import ChangeRejected, ChangeRejection, ChangeStarted, Effect
 from raft_actors.core.entries import Configuration, Member, Move, Noop
 from raft_actors.core.events import (
@@ -204,7 +203,7 @@ def _why_it_stalls(state: State, leading: Leading, following: Configuration, now
     """Returns a rejection if too few of the remaining voters answer to commit the removal, else None."""
     voters = following.voters()
     others = [leading.progress[voter.directory_id] for voter in voters if voter.directory_id != state.directory_id]
-    needed = majority(len(voters)) - (len(voters) - len(others))
+    needed = state.rules.commit_quorum(len(voters)) - (len(voters) - len(others))
     present = [progress for progress in others if not progress.is_silent(state.settings, now_ms)]
     if sum(progress.has_answered for progress in present) >= needed:
         return None

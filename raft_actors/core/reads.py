@@ -25,12 +25,12 @@ from __future__ import annotations
 
 from collections import deque
 
-from raft_actors.core.configuration import majority_reached
 from raft_actors.core.effects import Effect, ReadConfirmed, ReadRejected
 from raft_actors.core.entries import ENTRY_OVERHEAD_BYTES, Noop
 from raft_actors.core.free_space import has_space, shortage
 from raft_actors.core.read_lease import begin_read_lease
 from raft_actors.core.replication import append_as_leader, broadcast, send_appends_to_all
+from raft_actors.core.rules import commit_quorum_reached
 from raft_actors.core.state import Leading, State, WaitingRead, WaitingReadLease, per_voter
 from raft_actors.core.types import WriteClass
 
@@ -58,11 +58,12 @@ def abandon_read(state: State, read_id: int) -> None:
 
 
 def confirm_reads(state: State, leading: Leading, now_ms: int, out: list[Effect]) -> None:
-    """Answer the reads whose round a majority of the voters has confirmed; then start the next round, if one waits."""
+    """Answer the reads whose round a commit quorum has confirmed; then start the next round, if one waits."""
     if not leading.reads:
         return
     if state.commit_index >= leading.last_index_at_election:
-        confirmed = majority_reached(per_voter(state, leading, leading.beat, lambda progress: progress.acked_beat))
+        beats = per_voter(state, leading, leading.beat, lambda progress: progress.acked_beat)
+        confirmed = commit_quorum_reached(state.rules, beats)
         while leading.reads and leading.reads[0].beat <= confirmed:
             read = leading.reads.popleft()
             # A read that arrived before the commit index was known uses the current index: newer is always safe.

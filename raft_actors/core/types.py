@@ -1,4 +1,4 @@
-"""The core's basic types: identities, terms and log positions, and the few settings that its rules need.
+"""The core's basic types: identities, terms and log positions.
 
 A *group* is one Raft cluster. The peer drives the core and does its I/O (raft_actors/peer/).
 """
@@ -107,22 +107,3 @@ class FreeSpace:
             exempt_bytes=max(0, self.exempt_bytes - size_bytes),
             urgent_bytes=max(0, self.urgent_bytes - size_bytes),
         )
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CoreSettings:
-    """Limits and timeouts of the rules; raft_actors/config.py explains the values."""
-
-    election_timeout_ms_min: int = 600
-    check_quorum_ms: int = 1200
-    appends_in_flight_max: int = 3
-    append_bytes_max: int = 1024 * 1024
-    append_entries_max: int = 512
-    standby_delay_ms: int = 0
-    uncommitted_bytes_max: int = 64 * 1024 * 1024
-    reads_waiting_max: int = 10_000
-    promotion_lag_bytes: int = 256 * 1024
-    """Committed bytes that a learner may lack when it is made a voter, unless it cannot get closer (promotion.py)."""
-    pre_vote: bool = True
-    check_quorum: bool = True
-    """Only a simulation switches these two rules off, to show what they are for (election.py)."""

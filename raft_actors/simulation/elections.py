@@ -11,7 +11,7 @@ from typing import Final
 
 from raft_actors.common.checks import each, number
 from raft_actors.config import RaftConfig
-from raft_actors.core.types import CoreSettings
+from raft_actors.core.settings import CoreSettings
 from raft_actors.errors import ConfigError
 
 WHOLE_MS: Final = number("a whole number of milliseconds above 0", lambda ms: type(ms) is int and ms > 0)

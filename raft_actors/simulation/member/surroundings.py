@@ -11,7 +11,8 @@ from typing import Any, Protocol
 from raft_actors.common.clock import Clock
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Genesis
-from raft_actors.core.types import CoreSettings, MemberId, RpcId
+from raft_actors.core.settings import CoreSettings
+from raft_actors.core.types import MemberId, RpcId
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.snapshots.files import FileOrder
 from raft_actors.protocol.codec import Codec

@@ -21,7 +21,8 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration
 from raft_actors.core.entries import Member as ConfiguredMember
 from raft_actors.core.events import Event
-from raft_actors.core.types import CoreSettings, DirectoryId, MemberId
+from raft_actors.core.settings import CoreSettings
+from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.faults.model.rules import Part
 from raft_actors.kv.config import Config
 from raft_actors.kv.protocol.commands import ConditionKind

@@ -40,9 +40,10 @@ from raft_actors.core.messages import (
     PreVoteReply,
     RequestVoteReply,
 )
+from raft_actors.core.settings import CoreSettings
 from raft_actors.core.state import State
 from raft_actors.core.step import step
-from raft_actors.core.types import GENESIS_ID, CoreSettings, DirectoryId, EntryId, Incarnation, Role
+from raft_actors.core.types import GENESIS_ID, DirectoryId, EntryId, Incarnation, Role
 from raft_actors.protocol.entries import entry_parts
 
 CLUSTER_ID = b"the cluster's id"

@@ -1,4 +1,4 @@
-"""Quorum arithmetic (`majority` and `majority_reached`), compared with brute force."""
+"""Quorum arithmetic (`majority` and `commit_quorum_reached`), compared with brute force."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft_actors.core.configuration import majority, majority_reached
+from raft_actors.core.configuration import majority
+from raft_actors.core.rules import Rules, commit_quorum_reached
 
 pytestmark = pytest.mark.quick
 
@@ -33,7 +34,7 @@ class TestMajority:
 
 
 @given(st.lists(st.integers(0, 8), min_size=1, max_size=9))
-def test_majority_reached_agrees_with_brute_force(values: list[int]) -> None:
+def test_what_a_majority_has_reached_agrees_with_brute_force(values: list[int]) -> None:
     """Tries every value, and keeps the highest that a majority has reached."""
     slow = max(value for value in values if 2 * sum(other >= value for other in values) > len(values))
-    assert majority_reached(values) == slow
+    assert commit_quorum_reached(Rules(), values) == slow

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raft_actors.core.election import at_least_as_up_to_date
 from raft_actors.core.messages import PreVote, PreVoteReply, RequestVote, RequestVoteReply
+from raft_actors.core.rules import Rules
 from raft_actors.core.types import GENESIS_ID, EntryId
 from tests.support.core.builders import log_of, reply, restored
 
@@ -42,4 +42,4 @@ class TestElectionRestriction:
         self, candidate: EntryId, voter: tuple[int, ...], granted: bool
     ) -> None:
         last = log_of(*voter)[-1].id if voter else GENESIS_ID
-        assert at_least_as_up_to_date(candidate, last) is granted
+        assert Rules().is_up_to_date(candidate, last) is granted

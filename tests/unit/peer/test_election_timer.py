@@ -5,12 +5,13 @@ from __future__ import annotations
 import random
 
 from raft_actors.peer.replication.leadership import FIRST_RANK_MS, NEXT_RANK_MS, ElectionTimer
+from tests.support.core.builders import restored
 
 LOW_MS, HIGH_MS = 600, 1200
 
 
 def timer(seed: int = 1) -> ElectionTimer:
-    return ElectionTimer(random.Random(seed), timeout_ms_min=LOW_MS, timeout_ms_max=HIGH_MS)
+    return ElectionTimer(restored().state, random.Random(seed), timeout_ms_min=LOW_MS, timeout_ms_max=HIGH_MS)
 
 
 def draw_timeout(election_timer: ElectionTimer, *, rank: int | None = None, now_ms: int = 0) -> int:

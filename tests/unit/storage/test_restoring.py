@@ -19,8 +19,9 @@ import pytest
 
 from raft_actors.cluster.restore.restorer import Restorer
 from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, Noop, SnapshotMeta
+from raft_actors.core.settings import CoreSettings
 from raft_actors.core.state import State
-from raft_actors.core.types import EMPTY_SLOT, GENESIS_ID, CoreSettings, DirectoryId, EntryId, LogIndex, MemberId, Term
+from raft_actors.core.types import EMPTY_SLOT, GENESIS_ID, DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import RecoveryRejected, StorageError
 from raft_actors.peer.engine import restored_state
 from raft_actors.protocol.entries import successor_cluster_id, supersedes
