@@ -52,6 +52,19 @@ class Run:
     Each frame is sorted by its own time column (ops by `t_invoke`), regardless of the order of writing, and indexed 0
     to n - 1, so `rolling`, `diff`, `shift` and line plots work directly.
 
+    A value is recorded as its kind, its size, and a hash whose random key is in no file, so a reader can neither
+    compute a value nor confirm a guess. Durable actors' arguments, results and error messages are never recorded. A run
+    still shows keys, entities' ids, the names of timers, locks and queues, the names and tags of spans, and what
+    follows from the operations, such as a count of increments.
+
+    If `meta["reveals_values"]` is true, as with `record_values`, in a simulation, and for `raft-kv demo` and the
+    experiments of `raft-kv bench`, strings, bytes and lists that are read can be recorded whole, up to 4 MiB per
+    process. The fingerprints then also give away any value of up to 16 bytes, and 16 bytes of a longer one to a reader
+    who knows the rest. Durable actors' states keep the default hash.
+
+    Other machines' clocks are corrected, within `meta["clock_bounds_ns"]`. `rpcs.src` and `faults.target` mix ints with
+    strings, so after your own `groupby` or `pandas.concat`, cast them to "string" before `to_parquet`.
+
     Example:
         run = analysis.load_run(path)
         slowest = run.ops.nlargest(10, "latency_ms")
@@ -59,13 +72,70 @@ class Run:
 
     path: Path
     ops: pd.DataFrame
+    """The clients' operations, except background renewals of leases.
+
+    Inside a span, they have the protocol's names. In an `acquire` or a barrier's `wait`, `enter` joins the waiters,
+    `standing` and `confirm` check the position, and `withdraw` gives up. A lease has `grant_lease` and `end_lease`. A
+    queue's `put` is an `enqueue`, and `await_room` while the queue is full.
+    """
     spans: pd.DataFrame
     rpcs: pd.DataFrame
+    """The calls between members, and from clients to servers.
+
+    A dropped call's latency lasts until that call fails. Unsent and open calls, a server's report that its Raft process
+    has died, and a killed member's last half second have no rows.
+    """
     events: pd.DataFrame
+    """What happened to the members and the durable actors. These kinds have details:
+
+    - `snapshot`: `bytes`, `ms`.
+    - `error`: `why` a member stopped.
+    - `stall`: at its end: `process` (peer, server, disk, driver, or machine if overloaded), `ms`, `cpu_ms`; the `node`
+      of another machine than the recorder's.
+    - `load_unknown`: `why` the recorder could not measure a machine's load; `node`.
+    - `step_start`, `step_end`: a marked step.
+    - `membership`, `transfer`: a member's `slot`, and what it `was` and `is`; the member that the leader hands over
+      `to`.
+    - `actor_start`, `actor_restart`: before `__init__`: `key`, `class_name`, `process`, `sender`.
+    - `actor_loaded`, `actor_reloaded`: `load_ms`. At a start, it covers `__init__`, reading the state and the start's
+      commit.
+    - `actor_last_seen`: a process's last report before it fell silent: its id `sender`, `has_unsent_rows`.
+    - `collection`: `live` and `sleeping` entities, `overdue` and `failing` messages; at most every 5 s.
+    - `host_start`, `host_stop`: a collection's `host` and `generation`. A start without a stop means that the host
+      died, unless it was still running in the run's last 5 s.
+
+    The recorder fetches the members' events twice a second. If a member is killed, or leaves a draining node, its last
+    events can be missing, such as the `transfer` of its leadership.
+    """
     faults: pd.DataFrame
+    """The injected faults.
+
+    `params` has the call's arguments (for a network fault or slow disk, in `rules`), `roles` if it was aimed at one,
+    `took_effect` (null if unknown), and how many messages or syncs reached the rules (`offered`) and were affected
+    (`touched`). A network's `target` is its name, and a second, different "wan" is called "wan (2)".
+
+    A fault gets another row when only a part of it ends, or when it resumes in a played list. That row has a new
+    `fault_id`, and the first row's id as `continues` in `params`.
+
+    A fault stays in force when the program that injected it exits. Unless it is healed or expires, it ends with
+    `kv.shutdown` or the death of the *injector*, the actor that manages the store's faults. A pause or disk failure
+    outlasts the injector, until its `for_s` has passed.
+    """
     samples: pd.DataFrame
     logs: pd.DataFrame
+    """The changes of the members' logs.
+
+    A member also records which entries it holds, for its last 100 terms: at its start, when it installs a snapshot, and
+    every 10 s.
+    """
     calls: pd.DataFrame
+    """The calls of durable actors. A method's calls on `self` get no rows of their own.
+
+    A call that never ends has no times. If its process dies within about 0.35 s, the call may have no row. A
+    write-behind call shows its commit's `attribute` and an equal share of its `bytes`, even if it only read. A state
+    that is not a dict appears as the attribute `__state__`. An actor that connected before the recording began records
+    nothing until its next restart.
+    """
     commits: pd.DataFrame
     meta: dict[str, Any]
     """The contents of meta.json, with two more entries. `complete` says whether the run was closed and every recorded
@@ -123,7 +193,19 @@ class Run:
 
     @property
     def gaps(self) -> list[str]:
-        """The reasons why the run is incomplete or proves nothing, one sentence each; empty if there are none."""
+        """The reasons why the run is incomplete or proves nothing, one sentence each; empty if there are none.
+
+        A client keeps all its rows if its driver exits or reconnects to Ray, if Ray ends its idle worker, or if its
+        actor exits or loses its last handle. It loses its last rows if its process crashes, is killed (also by
+        `ray.kill` or the end of its job), or stands still for about 2 s while the run closes. A client of an earlier
+        run records nothing, so connect again after each start.
+
+        A killed process may have made a write that has no row, and that write could explain a violation. So its entry
+        here turns the verdict ILLEGAL into UNKNOWN, but never changes OK. To avoid missing rows, end actors with
+        `exit_actor()`, make their last writes in `__ray_shutdown__`, and call `kv.shutdown` before the workers' Ray job
+        ends. If `raft-kv doctor` reports that a change in Ray affects recorded runs, end each task with
+        `store.close()`.
+        """
         return [*trimming(self), *gaps_of(self, FRAMES), *_actor_gaps(self), *clients_cut_off(self), *void(self)]
 
     @property

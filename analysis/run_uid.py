@@ -3,6 +3,8 @@
 Each row states its run: `load_run` adds the column `run_uid`, and `concat` or the user may add a column `run`. Rows
 belong to one run if they agree in both. A frame's `attrs` cannot serve: pandas drops all of them, with the parameters
 of the faults, when it joins frames that differ in one.
+
+A simulation's `run_uid` changes while it runs, so do not join readings of `sim.run` from different moments.
 """
 
 from __future__ import annotations

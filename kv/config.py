@@ -258,6 +258,13 @@ def check_machine_version(version: int, created_by: object = None) -> None:
 class Config:
     """The settings of a store, for `kv.start(config=...)`.
 
+    `limits` and `sessions`, except the quota, are fixed when the store is created. A later start that sets any of them,
+    even only the quota, must repeat all the fixed values, or it raises `ConfigError`. If it differs only in the quota,
+    it warns and keeps the stored one.
+
+    The `raft` settings are not stored. Pass them whenever you start a stopped store, or the defaults apply. For a
+    running store, any `config` that you pass must repeat its `raft` settings, or the start raises `ConfigError`.
+
     Attributes:
         raft: Raft's timeouts and size limits. A `proposal_bytes_max` that is left at its default grows to hold the
             largest batch of `limits`. Default: `RaftConfig()`.

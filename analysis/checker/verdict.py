@@ -14,7 +14,7 @@ keys), a read may have seen an unrecorded write, so the verdict is `UNKNOWN` wha
 several machines stamped the rows, a violation counts only if the error of their clocks cannot explain it.
 
 Only reads and writes of keys are checked. The verdict counts the other operations, and is `UNKNOWN` if there is nothing
-else. docs/reference/runs.md lists all that the check cannot see.
+else. The docstring of `check_run` lists all that the check cannot see.
 
 A killed durable actor loses rows too. But its keys are known, so the check leaves them out and decides the others.
 One violation needs no complete run, and always counts: a durable actor that has lost a commit (read_back.py).
@@ -189,7 +189,44 @@ def check_run(
     """Checks a run's reads and writes of keys for linearizability.
 
     The verdict's `unchecked` counts the other operations, such as those of locks, queues and your own state machine. A
-    run with nothing else is UNKNOWN. "What the check cannot see" in the manual lists all limits.
+    run with nothing else is UNKNOWN.
+
+    A write that timed out may take effect at any later time, or never. A key without a lease that vanishes before 90 %
+    of its `ttl_s`, less 10 ms, is a violation. The verdict is UNKNOWN if an injected fault had no effect, or if the
+    error of the machines' clocks, or the expiry of a key from before the run, could explain a violation.
+
+    The check cannot see:
+
+    - The loss of a write that nothing reads again.
+    - Anything but keys: locks, semaphores, barriers, queues, rate limiters, leases, fences, and your own state machine.
+    - Reads with `consistency="stale"`, and the changes that a watch reports. A transaction's reads after its first are
+      recorded as stale, so the check ignores their values. If the transaction commits a write, the check verifies their
+      versions, as conditions of that commit.
+    - The numbers that `count` and `delete_prefix` return.
+    - Whether a rejection was right, unless it was for a version or for an append's type.
+    - A counter's arithmetic. The check verifies the order of adds, but not their sums.
+    - Conditions other than `version_of(key) == n`, such as `value_of`, or a transaction's condition that no key has
+      entered a scanned range. A commit that requires the versions of over 1,000 keys has those unchecked too.
+    - The atomicity of a commit or `delete_prefix` that timed out. For such a commit, the check also misses its
+      conditions on keys that it does not write, and whether it was right to take `otherwise`, or took both branches.
+    - The loss of a key that has a lease, and a key that outlives its lease or its time to live. After a timed-out write
+      with a lease or `ttl_s`, one loss of any later value of that key passes as an expiry.
+    - Some violations that involve both a key in `verdict.judged_alone` and another key. A key can be listed there if
+      one of its writes has no known version, as after an expiry, `delete_prefix` or a timeout. The key's own history is
+      still checked, so a read of an overwritten value is found. Its known versions must also still fit the order of the
+      operations on all other keys. But operations on several keys are not fully checked for atomicity: two `get_many`
+      calls that saw two such keys vanish in opposite orders can pass.
+    - The loss of a key from before the run, unless the run has seen its version.
+    - An append of wrong bytes of the right size, unless the run reveals its values.
+    - A violation that is shorter than twice the clocks' error, such as a read that misses a write acknowledged just
+      before on another machine.
+    - Most of the state of a killed durable actor. For `verdict.actors_left_out`, the check only verifies that no read
+      found a state from before an acknowledged commit.
+    - The oldest operations, if the size limit has deleted them.
+    - One `put_many`, `get_many`, commit or scan of over 1,000 keys, or 100,000 characters of keys. It is recorded
+      without its keys, which makes the verdict UNKNOWN.
+    - The write of a process that dies right after it, while `kv.shutdown` closes the run. That write may be missing
+      without an entry in `run.gaps`, so another client's read of it can make the verdict ILLEGAL.
 
     Args:
         run: A run, from `load_run`.

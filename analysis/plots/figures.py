@@ -156,6 +156,10 @@ def overview(run: Run) -> Figure:
 
     The third plot also shows the snapshots. It is left out if the run has only one member and no snapshot.
 
+    On every time axis, a fault is a coloured line and shading, a dotted line is a new leader, and hatching is a
+    disturbance or missing rows. A member that is down or paused is a bar along the bottom. A triangle is a snapshot
+    taken, and a diamond one installed.
+
     Args:
         run: A run, from `load_run`.
     """

@@ -41,6 +41,15 @@ def call_times(calls: Run | pd.DataFrame, by: str | Sequence[str] = ("key", "cla
     The times are measured inside the actors, so they are not the callers' latencies. A call that ended with an
     exception counts with its own time, and each retry by Ray is a call of its own.
 
+    The largest part says why a call is slow:
+
+    - `run_ms`: the method's own code is slow.
+    - `pickle_ms`: the state is large, and each call searches it for changes.
+    - `commit_ms`: the call writes much, or another actor keeps the store busy.
+    - `wait_ms`: another call of the same actor is slow, or the actor is loading its state again.
+
+    Unfinished calls are left out.
+
     Args:
         calls: A run, or its `calls`.
         by: The columns of `calls` to group by.
@@ -152,6 +161,9 @@ def actor_crashes(run: Run) -> pd.DataFrame:
     """Says what each crash of a durable actor cost, in the order of time.
 
     A process counts as crashed if Ray has restarted its actor. `Run.gaps` also names actors that stayed dead.
+
+    A killed process loses the rows of its last quarter of a second. An idle actor reports once a second, so `down_ms`
+    may be a second too long. An unfinished call need not have caused the crash, and may have been answered.
 
     Args:
         run: A run, from `load_run`.

@@ -11,6 +11,9 @@ means:
    far is no upper bound.
 
 `make bench NAME=intervals` measures how often the intervals contain the true quantile.
+
+Under heavy loss, one run can miss the rare stalls that decide p99, and even five runs may not show a change of 20 % in
+p50.
 """
 
 from __future__ import annotations

@@ -108,6 +108,10 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
 
     If several machines stamped the rows, values that their clock skew makes uncertain are missing.
 
+    One kill can cause several outages, because each client process notices the dead leader only at its next call. A
+    wait for a lock or an item is no gap. If the member that should notify it is killed, the waiter can hear of a
+    release about 2 s late, which `explain(run, "spans")` shows as "hand-over".
+
     Args:
         run: A run, from `load_run`.
         writes: The operations that write; all others read.

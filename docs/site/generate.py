@@ -1,36 +1,30 @@
 """Writes the generated parts of the reference, and checks the built site. Runs where the package is installed.
 
 python docs/site/generate.py write FOLDER    one file for each `<!-- generated: NAME -->` of a page
-python docs/site/generate.py check SITE      every public name has an entry, and no internal wrapper shows
-python docs/site/generate.py index PAGES     renews the indexes of the pages in this folder (`make fix`)
-
-In a clone, a page has no entries. So an *index* follows each marker, which lists the names and their source files. The
-site shows the entries in its place (hooks.py).
+python docs/site/generate.py check SITE      every public name is documented, and no internal wrapper shows
 """
 
 from __future__ import annotations
 
-import ast
-import functools
 import html
 import inspect
-import os
 import re
 import sys
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import click
 
 import raft_actors
 from raft_actors import analysis, faults, kv, optuna, serve, storage
+from raft_actors.addons.durable_actors.monitoring.metrics import ACTOR_METRICS, COLLECTION_METRICS
 from raft_actors.analysis.__main__ import main as raft_analysis
+from raft_actors.cluster.keeper.metrics import METRICS
 from raft_actors.kv import testing
 from raft_actors.kv.cli.main import cli as raft_kv
+from raft_actors.recording.schema import FRAMES, Column
 
-ROOT = Path(__file__).resolve().parents[2]
-MARKER = re.compile(r"^<!-- generated: (\S+) -->\n(?:In a clone, .*?<!-- end -->\n)?", re.MULTILINE | re.DOTALL)
 PART_OF_PACKAGE = {
     kv: "store",
     kv.admin: "admin",
@@ -51,7 +45,6 @@ FIRST = (kv.durable, kv.entities, kv.send, kv.start, kv.connect)
 OVERLOADED = (kv.durable, kv.admin.restore_snapshot, kv.admin.recover, kv.admin.recover_from_archive)
 WRAPPERS = ("TimedRequest[", "Steps[", "-> Arguments", "awaited(", "submitted(")
 
-
 def public_names() -> dict[str, object]:
     """What `kv` shares with another package has one entry, under `kv`."""
     return {
@@ -61,10 +54,12 @@ def public_names() -> dict[str, object]:
         if package is kv or name not in kv.__all__ or getattr(package, name) is not getattr(kv, name)
     }
 
+def serve_names() -> list[str]:
+    """The names that only `serve` has. They are not imported, because `Adapter` needs `ray[serve]`."""
+    return [f"{serve.__name__}.{name}" for name in serve.__all__ if name not in kv.errors.__all__]
 
 def is_error(value: object) -> bool:
     return isinstance(value, type) and issubclass(value, Exception)
-
 
 def part_of(path: str, value: object) -> str:
     if is_error(value):
@@ -81,11 +76,9 @@ def part_of(path: str, value: object) -> str:
         return "durable-actors"
     return PART_OF_PACKAGE[sys.modules[path.rpartition(".")[0]]]
 
-
 def directive(part: str, path: str, options: str = "") -> str:
     level = 2 if part in WHOLE_PAGES else 3
     return f"::: {path}\n    options: {{heading_level: {level}, {options}}}\n\n"
-
 
 def entries() -> dict[str, str]:
     """The mkdocstrings directives of each part: `FIRST`, functions, then classes, each before its coroutine twin."""
@@ -102,7 +95,7 @@ def entries() -> dict[str, str]:
         if not inspect.ismodule(value):
             options = "inherited_members: false" if is_error(value) else ""
             if any(value is each for each in SETTINGS):
-                options = "members: false"  # their docstrings list every setting
+                options = "members: false, docstring_section_style: table"  # their docstrings list every setting
             if any(value is each for each in OVERLOADED):
                 options = "show_overloads: false"  # they would repeat the arguments before the text
             part = part_of(path, value)
@@ -111,48 +104,9 @@ def entries() -> dict[str, str]:
     parts["groups"] += directive("groups", storage.__name__, "members: false")
     for name in storage.__all__:
         parts["groups"] += directive("groups", f"{storage.__name__}.{name}", "inherited_members: false")
+    for path in serve_names():
+        parts["serve"] += directive("serve", path, "inherited_members: false")
     return parts
-
-
-@functools.cache
-def imports_of(path: Path) -> dict[str, tuple[str, str]]:
-    """Maps each name that the file imports from raft-actors to its module, and its name there."""
-    return {
-        alias.asname or alias.name: (node.module, alias.name)
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("raft_actors")
-        for alias in node.names
-    }
-
-
-def source_of(module: str, name: str) -> Path:
-    """The file that defines a name of this module. Follows the imports, because a constant has no `__module__`."""
-    path = (ROOT / module.replace(".", "/")).resolve()  # raft_actors/kv is a link to kv
-    path = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
-    return source_of(*imports_of(path)[name]) if name in imports_of(path) else path
-
-
-def indexed(page: Path) -> str:
-    """The page's text, with a current index after the marker of each part that has entries."""
-    parts = entries()
-
-    def index(marker: re.Match[str]) -> str:
-        paths = re.findall(r"^::: (\S+)", parts.get(marker[1], ""), re.MULTILINE)
-        paths = [path for path in paths if path not in sys.modules]  # without the packages' own entries
-        if not paths:
-            return marker[0]
-        names: dict[Path, list[str]] = defaultdict(list)
-        for package, _, name in (path.rpartition(".") for path in paths):
-            names[source_of(package, name)].append(f"`{name}`")
-        rows = "".join(
-            f"- [{file.relative_to(ROOT)}]({os.path.relpath(file, page.parent)}): {', '.join(dict.fromkeys(each))}\n"
-            for file, each in names.items()
-        )
-        advice = f'In a clone, call `help("{paths[0]}")` and so on, or read the docstrings in these files:'
-        return f"<!-- generated: {marker[1]} -->\n{advice}\n\n{rows}\n<!-- end -->\n"
-
-    return MARKER.sub(index, page.read_text())
-
 
 def public_errors() -> dict[type[raft_actors.RaftActorsError], str]:
     """Each public error with the path of its entry in the reference."""
@@ -165,21 +119,52 @@ def public_errors() -> dict[type[raft_actors.RaftActorsError], str]:
             paths.setdefault(value, path)
     return paths
 
+def table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
+    return "".join(f"| {' | '.join(row)} |\n" for row in (head, ("---",) * len(head), *rows))
 
 def error_tree() -> str:
     """A table with each class below its base class. The texts are the first two paragraphs of the docstrings."""
     paths = public_errors()
 
-    def rows(error: type[raft_actors.RaftActorsError], depth: int) -> Iterator[str]:
+    def rows(error: type[raft_actors.RaftActorsError], depth: int) -> Iterator[tuple[str, ...]]:
         when, advice = (" ".join(each.split()) for each in (error.__doc__ or "").split("\n\n")[:2])
         name = f"{'&emsp;' * depth}[`{error.__name__}`][{paths[error]}]"
         retryable = "yes" if error.default_retryable else "no"
-        yield f"| {name} | {when} | {error.default_outcome} | {retryable} | {advice.removeprefix('What to do: ')} |"
+        yield name, when, error.default_outcome, retryable, advice.removeprefix("What to do: ")
         for child in sorted((each for each in paths if each.__bases__[0] is error), key=lambda each: each.__name__):
             yield from rows(child, depth + 1)
 
-    head = ["| error | when it is raised | outcome | retryable | what to do |", "|---|---|---|---|---|"]
-    return "\n".join([*head, *rows(raft_actors.RaftActorsError, 0)])
+    head = ("error", "when it is raised", "outcome", "retryable", "what to do")
+    return table(head, rows(raft_actors.RaftActorsError, 0))
+
+
+def column_tables() -> str:
+    """A heading and a table for each frame of a recorded run."""
+
+    def row(column: Column) -> tuple[str, ...]:
+        kind = ("Int64" if column.is_member else column.kind.value) + (f", {column.unit}" if column.unit else "")
+        values = f" ({', '.join(column.values)})" if column.values else ""
+        return f"`{column.name}`", kind, column.meaning + values
+
+    return "\n".join(
+        f"### `run.{frame.name}`\n\n{frame.meaning.capitalize()}.\n\n"
+        + table(("column", "type, unit", "meaning"), map(row, frame.columns))
+        for frame in FRAMES.values()
+    )
+
+
+def metric_tables() -> dict[str, str]:
+    """Ray adds the prefix `ray_` to each name."""
+    of_store = [(f"`ray_{name}`", meaning) for name, meaning in METRICS.items()]
+    of_actors = [(name, meaning, ("class_name", *labels)) for name, (meaning, labels) in ACTOR_METRICS.items()]
+    of_actors += [(name, meaning, ("collection",)) for name, meaning in COLLECTION_METRICS.values()]
+    return {
+        "store-metrics": table(("metric", "meaning"), of_store),
+        "actor-metrics": table(
+            ("metric", "meaning", "labels beside `group`"),
+            ((f"`ray_{name}`", meaning, ", ".join(labels)) for name, meaning, labels in of_actors),
+        ),
+    }
 
 
 def help_texts(command: click.Command, name: str, parent: click.Context | None = None) -> Iterator[str]:
@@ -189,12 +174,21 @@ def help_texts(command: click.Command, name: str, parent: click.Context | None =
         if not child.hidden:
             yield from help_texts(child, child_name, context)
 
+def generated_parts() -> dict[str, str]:
+    commands = [*help_texts(raft_kv, "raft-kv"), *help_texts(raft_analysis, "raft-analysis")]
+    tables = {"errors": error_tree(), "columns": column_tables(), **metric_tables()}
+    return entries() | tables | {"command-line": "\n".join(commands)}
+
 
 def write(folder: Path) -> None:
-    commands = [*help_texts(raft_kv, "raft-kv"), *help_texts(raft_analysis, "raft-analysis")]
     folder.mkdir(parents=True, exist_ok=True)
-    for name, text in (entries() | {"errors": error_tree(), "command-line": "\n".join(commands)}).items():
+    for name, text in generated_parts().items():
         (folder / f"{name}.md").write_text(text)
+
+
+def lacks_docstring(value: object) -> bool:
+    """Whether this is a function or a class without a docstring. A constant's docstring is not kept at run time."""
+    return (inspect.isfunction(value) or inspect.isclass(value)) and not value.__doc__
 
 
 def faults_of(site: Path) -> list[str]:
@@ -202,17 +196,14 @@ def faults_of(site: Path) -> list[str]:
     anchors = set(re.findall(r'<h\d id="([^"]+)"', pages))
     text = html.unescape(re.sub(r"<[^>]*>", "", pages))
     return [
-        *(f"{path} has no entry" for path in public_names() if path not in anchors),
+        *(f"{path} has no entry" for path in (*public_names(), *serve_names()) if path not in anchors),
+        *(f"{path} has no docstring" for path, value in public_names().items() if lacks_docstring(value)),
         *(f"the reference shows {wrapper}" for wrapper in WRAPPERS if wrapper in text),
     ]
-
 
 if __name__ == "__main__":
     action, folder = sys.argv[1:]
     if action == "write":
         write(Path(folder))
-    elif action == "index":
-        for each in Path(folder).resolve().rglob("*.md"):
-            each.write_text(indexed(each))
     else:
         sys.exit("\n".join(faults_of(Path(folder))) or 0)

@@ -22,8 +22,6 @@ CODE = re.compile(r"`[^`\n]*`")
 """Code in a table: the usual hosts need its bars escaped, and MkDocs would show the backslash."""
 PROGRAM = re.compile(r"^\[(\w+\.py)\]\(\S+\)$", re.MULTILINE)
 """A line that is only a link to a program of docs/examples. The site shows the program below the link."""
-INDEX = re.compile(r"(?<=-->\n)In a clone, .*?<!-- end -->\n", re.DOTALL)
-"""What stands in for the generated entries in a clone (generate.py). The site leaves it out."""
 EXECUTED = "<!-- executed -->"
 """Marks a page that notebook.py executes. The site shows the page with its outputs."""
 SERVED = {".md", ".png", ".svg", ".csv", ".json"}
@@ -74,7 +72,7 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
     unread = [DOCS / each.src_uri for each in files.documentation_pages()]
     while unread:
         source = unread.pop()
-        for link in LINK.findall(INDEX.sub("", markdown_of(source))):
+        for link in LINK.findall(markdown_of(source)):
             target = target_of(link, source)
             if target.exists() and (uri := uri_of(target)) not in files.src_uris:
                 sources[uri] = target
@@ -93,7 +91,6 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     if EXECUTED in markdown:
         markdown = (GENERATED / source.name).read_text()
     if has_links(source):
-        markdown = INDEX.sub("", markdown)
         markdown = CODE.sub(lambda code: code[0].replace("\\|", "|"), markdown)
         markdown = LINK.sub(
             lambda link: os.path.relpath(uri_of(target_of(link[0], source)), Path(uri).parent), markdown

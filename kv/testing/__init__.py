@@ -6,6 +6,13 @@
 - `assert_survives_crashes`: kills a durable actor around each of its commits, and compares what its callers see.
 - `assert_deterministic`: tests a state machine of your own, without Ray.
 
+The fixture `kv_store` is a `memory_store` with the clock `kv_clock`, and takes only `name` and `config` from the
+fixture `kv_store_options`. For a second store, write `with memory_store("other", clock=kv_clock) as other:`. To turn
+the plugin off, pass `-p no:raft_actors.kv.pytest_plugin` to pytest.
+
+Clients and durable objects end with their test's store. If your code caches a client, clear that cache in a fixture.
+With `kv_ray_store`, only those of the test's own process end, so kill the actors that the test has created.
+
 Example:
     from raft_actors.kv import testing
 

@@ -85,6 +85,8 @@ class ManualClock:
         The due messages of `kv.send` are applied too, and so are those that they send. So `advance(0)` waits for all
         messages without a delay. The exception is an async object on the event loop that this call blocks.
 
+        To make a lock expire, call `kv.testing.crash(permit)`, and advance by more than its `ttl_s` plus 3 %.
+
         Args:
             seconds: How far to advance, from 0 to ten years. Rounded to milliseconds.
 

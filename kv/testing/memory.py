@@ -43,6 +43,10 @@ def memory_store(
     `ConfigError`. Other processes cannot reach the store. The store's clients and durable objects end with the block:
     their later calls raise, and never reach another store of the same name.
 
+    `kv.start` rejects invalid options, as on Ray. It ignores valid paths, placement, member counts and timeouts, and
+    the client's `began` is "running". So nothing is written to a `storage_path`, and `flush()` returns at once. The
+    store has one member, which never fails.
+
     Args:
         name: The store's name.
         config: The store's limits and session settings. Defaults to `Config()`, with the limits that a

@@ -50,6 +50,8 @@ def due_at(time_s: float | None) -> Iterator[None]:
     A request is late only once. If a span begins in the block, such as `store.span` or `transact`, the span has the due
     time, in `run.spans`. The operations and spans inside it count from their own start.
 
+    The due time also applies to the block's `asyncio.to_thread` calls, but not to work in an executor.
+
     Example:
         due_s = time.monotonic() + 0.02
         time.sleep(max(0, due_s - time.monotonic()))

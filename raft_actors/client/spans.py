@@ -49,7 +49,23 @@ os.register_at_fork(after_in_child=_unreported.clear)
 
 
 class Span:
-    """A `with` or `async with` block that a recorded run shows as one row of `run.spans`. `store.span` returns it."""
+    """A `with` or `async with` block that a recorded run shows as one row of `run.spans`. `store.span` returns it.
+
+    The block covers its asyncio tasks and `asyncio.to_thread` calls, but not work in an executor or a Ray task. To
+    include an executor's work, submit it through `contextvars.copy_context().run`. In a task, open another span with
+    the same tag.
+
+    These calls are spans by themselves, with the method's name as `op`:
+
+    - a client's `transact`, `transaction`, `wait_for`, `scan_iter`, `delete_prefix` and `names`;
+    - `acquire`, `try_acquire`, `release` and `end` of a lock, semaphore or lease, also in its `with` block;
+    - the calls of a queue or a claim, such as `put`, `claim`, `ack` and `join`;
+    - a barrier's `wait`, and a rate limiter's `take`;
+    - an election's `run`, and `observe` for each leader;
+    - `watch` for a watch's first state, and `next` for each wait for changes.
+
+    A span's latency includes unpickling. A span that raises counts as a failure, even for `kv.Empty`.
+    """
 
     __slots__ = ()
 

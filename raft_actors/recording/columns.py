@@ -52,7 +52,7 @@ def columns_of(frame: FrameSchema, rows: Sequence[Row]) -> Columns:
     if names:
         raise ValueError(
             f"unknown column {min(names, key=repr)!r:.80} in a recorded row: "
-            "use only the columns in docs/reference/runs.md"
+            "use only the columns in docs/guide/analysis.md#columns"
         )
     return columns
 

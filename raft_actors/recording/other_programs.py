@@ -2,6 +2,8 @@
 
 The recorder of a run and `raft-kv bench` both use this measure. *Our* processes are the given ones, Ray's, and all that
 these have started. If ours have started Ray, any other Ray on the machine is another program.
+
+The recorder checks each machine of a member or a client every 2 s. Other containers count as other programs.
 """
 
 from __future__ import annotations

@@ -165,7 +165,7 @@ OPS: Final = FrameSchema(
     columns=(
         _text(
             "op_id",
-            "unique within the run; `<who>-<n>` where n counts all that this one asked, from 1",
+            "unique within the run: `<who>-<n>`, where n numbers that caller's operations from 1",
             required=True,
         ),
         Column("client", "who asked", required=True),
@@ -189,11 +189,11 @@ OPS: Final = FrameSchema(
         _count("attempts", "requests sent for it, retries included", "count"),
         _member("server", "the server whose answer it was"),
         _member("leader", "the member that led when it was answered"),
-        _count("term", "the term in which it was answered"),
+        _count("term", "the term in which a write was answered; null for a read"),
         _count(
             "version",
-            "the version read or written, of a delete its number; when rejected for it, the one there is (0: none);"
-            " of a later step of delete_prefix, the highest version that it removes",
+            "the version read or written, also by a delete. After a `VersionMismatch`, the key's actual version, or 0."
+            " For a later step of `delete_prefix`, the highest version that it removes",
         ),
         Column("error", "`code` of the error it ended with"),
         _count("value_size", "size of the encoded value, written or read", "bytes"),
@@ -237,7 +237,8 @@ OPS: Final = FrameSchema(
         ),
         Column(
             "verdict",
-            "what a lock, semaphore, barrier, queue or limiter has answered",
+            "what a lock, semaphore, barrier, queue or rate limiter answered; an `ack` counts as released, and gone is "
+            "a lease that had already ended",
             values=("granted", "waiting", "rejected", "empty", "added", "duplicate", "released", "gone"),
             since_format=12,
         ),
@@ -246,7 +247,7 @@ OPS: Final = FrameSchema(
         _for_parts("log_index", "the log entry of a write's answered attempt, or of a slower earlier one"),
         _for_parts("queued_us", "until the first attempt that was not rejected, without `seeking_us`", "µs"),
         _for_parts("seeking_us", "looking for the leader, before the answered or last open attempt", "µs"),
-        _for_parts("lost_us", "the rest of the time before that attempt", "µs"),
+        _for_parts("lost_us", "waiting for earlier attempts that got no answer", "µs"),
         _for_parts("server_wait_us", "in the server, until it had the committed entry, or the read index", "µs"),
         _for_parts("apply_us", "in the server, from then until the answer", "µs"),
         _details(
@@ -276,7 +277,7 @@ SPANS: Final = FrameSchema(
         Column("error", "`code` or class name of the error it ended with"),
         Column(
             "verdict",
-            "it has returned without a permit, or without an item; or it has put an item with a delay",
+            "set if it got no permit, got no item, or put an item with a delay",
             values=("rejected", "empty", "delayed"),
         ),
         _time_or_null("t_intended", "of the outermost spans in a block of `due_at`, when they were due"),
@@ -285,7 +286,7 @@ SPANS: Final = FrameSchema(
         _number("latency_ms", "as in `ops`", "ms"),
         _count("attempts", "how often `transact` has run its function", "count"),
         _time_or_null("t_conflict_start", "when `transact` began to lose time to other writers"),
-        _time_or_null("t_conflict_end", "when it ceased to"),
+        _time_or_null("t_conflict_end", "when its last conflict ended"),
     ),
 )
 
@@ -301,9 +302,9 @@ RPCS: Final = FrameSchema(
         _number("latency_ms", "until its reply, or until it was known that there is none", "ms"),
         Column(
             "outcome",
-            "late: a member's call was answered after `rpc_deadline_ms` (ok in a run of format 12 or lower), "
+            "late: a member's call was answered after `rpc_deadline_ms`, "
             "or a blocking caller stopped waiting for its first attempt, so that `latency_ms` is a lower bound; "
-            "dropped: lost by an injected fault; unavailable: Ray told that it failed. Other open calls have no row",
+            "dropped: lost by an injected fault; unavailable: Ray reported a failure. Other open calls have no row",
             required=True,
             values=("ok", "late", "dropped", "unavailable"),
         ),
@@ -356,7 +357,7 @@ SAMPLES: Final = FrameSchema(
         _number("cpu_percent", "of one core, since the sample before", "%"),
         _count("fsyncs", "times that its log was synced since the sample before", "count"),
         _number("fsync_ms", "how long one of them took on average, writing included", "ms"),
-        _number("longest_stall_ms", "longest stall of its engine thread in the last minute", "ms"),
+        _number("longest_stall_ms", "longest stall of its peer's main loop in the last minute", "ms"),
     ),
 )
 
@@ -378,7 +379,7 @@ LOGS: Final = FrameSchema(
         _count("last_index", "its last entry", required=True),
         _count("term", "the term of these entries; null if truncated, compacted or listed"),
         _member("decided_by", "of a leader's commit, the member whose sync completed the majority"),
-        _count("call_us", "if that is a follower, the time of the call that it answered", "µs"),
+        _count("call_us", "if that is a follower, how long the leader's call to it took", "µs"),
         _count("synced_index", "of a listed log, the last entry that is on disk"),
         _count("commit_index", "of a listed log, the last entry that is known to be committed"),
     ),
@@ -411,14 +412,14 @@ CALLS: Final = FrameSchema(
         _number("wait_ms", "waiting for other calls, for a load, or for the consumer of a stream", "ms"),
         _number("run_ms", "in the method, including its awaits", "ms"),
         _number("pickle_ms", "finding what has changed, and encoding the result", "ms"),
-        _number("commit_ms", "waiting for the store, which a call without changes asks too", "ms"),
-        _count("bytes", "what the call wrote of the state; calls of one dirty check get equal shares", "bytes"),
+        _number("commit_ms", "waiting for the store, as even a call without changes may", "ms"),
+        _count("bytes", "what the call wrote of the state; calls that are saved together share it equally", "bytes"),
         Column("attribute", "the attribute that wrote most of those bytes"),
         _flag("write_behind", "whether the call was answered before its commit"),
         _text("op_id", "its last commit, in `commits` and `ops`; of a read, the commit that it shared; else null"),
         _text("call_id", "the same in a repeat: Ray's task id, or the hash of a `kv.once` id"),
         _ACTOR_PROCESS,
-        _count("number", "counts the calls of the process"),
+        _count("number", "the call's sequence number in its process"),
         _count("checkpoint", "numbers the sets of changes that the process has queued for a commit"),
     ),
 )
@@ -433,7 +434,7 @@ COMMITS: Final = FrameSchema(
         _time("t_start", "when the commit began"),
         _number("pickle_ms", "finding its changes, before it began", "ms"),
         _number("commit_ms", "until the store had confirmed it", "ms"),
-        _count("bytes", "the changes of the state in it, summed over its dirty checks", "bytes", required=True),
+        _count("bytes", "the summed sizes of the state's changes in it", "bytes", required=True),
         Column("attribute", "the attribute that wrote most of those bytes"),
         _details("attributes", f"bytes by attribute, for the {ATTRIBUTES_MAX} that wrote most", required=True),
         _count("result_bytes", "the results of calls that it stored", "bytes", required=True),

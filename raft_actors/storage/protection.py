@@ -9,6 +9,18 @@ Well-meaning programs widen permissions: `chmod -R g+rwX`, or Kubernetes, which 
 of a pod with an `fsGroup`. Other users may then have changed the files, and no checksum detects that
 (docs/operations/security.md). Rejecting the directory would not detect it either, and would only force a manual chmod
 at each start. So widened permissions are restricted again.
+
+Until then, the Unix group could read and forge the member's data, and a process that has opened a file keeps its access
+afterwards.
+
+A world-writable `data_dir`, such as an `emptyDir`, is accepted. Other users cannot read or change the store's directory
+in it, but may be able to rename it. A running member then recreates it (lost_files.py), but a stopped one has lost its
+data. If that happens to all members, the next start creates an empty store, unless you pass `must_exist=True`. Keep no
+old copies of the store's directory there, because another user could rename one into its place.
+
+The owners of a `record_dir`, of a folder as `storage_path` or as a restore's source, and of a backup to restore are
+checked less strictly. Another user's part of such a path is rejected only if it is directly in a world-writable folder
+such as /tmp. Otherwise a start warns, so a team can share a folder.
 """
 
 from __future__ import annotations

@@ -112,14 +112,30 @@ def generate() -> dict[str, Any]:
     return runpy.run_path(str(DOCS / "site" / "generate.py"))
 
 
-def test_each_api_page_says_where_its_names_are_documented(generate: dict[str, Any]) -> None:
-    pages = {page: page.read_text() for page in (DOCS / "reference").rglob("*.md")}
-    assert not [page.name for page, text in pages.items() if generate["indexed"](page) != text], "run `make fix`"
-    for page in (DOCS / "reference" / "api").glob("*.md"):
-        examples = re.findall(r'`help\("(\S+)"\)`', pages[page])
-        assert examples, page.name
-        assert all(inspect.getdoc(pydoc.locate(name) or pytest.fail(name)) for name in examples)
-    assert "(../../../kv/lifecycle.py): `start`" in pages[DOCS / "reference" / "api" / "store.md"]
+def test_each_generated_part_is_on_one_page(generate: dict[str, Any]) -> None:
+    pages = "".join(page.read_text() for page in DOCS.rglob("*.md"))
+    markers = re.findall(r"^<!-- generated: (\S+) -->$", pages, re.MULTILINE)
+    assert sorted(markers) == sorted(generate["generated_parts"]())
+
+
+def test_an_undocumented_public_name_fails_the_build(
+    generate: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paths = re.findall(r"^::: (\S+)", "".join(generate["entries"]().values()), re.MULTILINE)
+    (tmp_path / "reference").mkdir()
+    (tmp_path / "reference" / "all.html").write_text("".join(f'<h2 id="{path}">' for path in paths))
+    assert generate["faults_of"](tmp_path) == []
+    monkeypatch.setattr(analysis, "__all__", [*analysis.__all__, "new"])
+    monkeypatch.setattr(analysis, "new", lambda: None, raising=False)
+    assert generate["faults_of"](tmp_path) == [f"raft_actors.analysis.new has no {what}" for what in ("entry", "docstring")]
+
+
+def test_the_generated_tables_have_every_column_and_metric(generate: dict[str, Any]) -> None:
+    parts = generate["generated_parts"]()
+    assert parts["columns"].count("\n| `") == sum(len(frame.columns) for frame in generate["FRAMES"].values())
+    assert "| `status` | category | how it ended (ok, not_done, unknown) |" in parts["columns"]
+    assert "| `ray_raft_term` | The member's current Raft term. |" in parts["store-metrics"]
+    assert "| `ray_raft_entities_live` | Entities in a host's memory. | collection |" in parts["actor-metrics"]
 
 
 def test_the_reference_shows_every_public_error_once_with_what_to_do(generate: dict[str, Any]) -> None:

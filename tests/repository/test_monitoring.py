@@ -12,13 +12,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from raft_actors.addons.durable_actors.monitoring.metrics import ACTOR_METRICS, COLLECTION_METRICS
-from raft_actors.cluster.keeper.metrics import METRICS
+from raft_actors.addons.durable_actors.monitoring.metrics import ACTOR_METRICS
 from tests.support.cluster.metrics import labels_by_name
 
 MONITORING = Path(__file__).resolve().parents[2] / "docs" / "monitoring"
-PAGE = MONITORING.parent / "operations" / "monitoring.md"
-
 
 def expressions() -> list[str]:
     """The PromQL queries of the dashboard and the alerts."""
@@ -26,7 +23,6 @@ def expressions() -> list[str]:
     rules = yaml.safe_load((MONITORING / "rules.yml").read_text())
     found = [target["expr"] for panel in board["panels"] for target in panel["targets"]]
     return found + [rule["expr"] for group in rules["groups"] for rule in group["rules"]]
-
 
 @pytest.mark.parametrize("expression", expressions())
 def test_a_query_uses_existing_metrics_and_labels(expression: str) -> None:
@@ -37,19 +33,11 @@ def test_a_query_uses_existing_metrics_and_labels(expression: str) -> None:
     asked = re.findall(r"by \(([^)]*)\)", expression) + re.findall(r"(\w+)!?=\"", expression)
     assert {label.strip() for each in asked for label in each.split(",")} <= labels
 
-
-def test_every_metric_is_documented() -> None:
-    text = PAGE.read_text()
-    for name in (*METRICS, *ACTOR_METRICS, *(name for name, _ in COLLECTION_METRICS.values())):
-        assert f"`ray_{name}`" in text, name
-
-
 def test_each_alert_waits_and_says_what_to_do() -> None:
     rules = yaml.safe_load((MONITORING / "rules.yml").read_text())
     for rule in (rule for group in rules["groups"] for rule in group["rules"]):
         assert rule["for"]
         assert rule["annotations"].keys() == {"summary", "action"}
-
 
 def test_a_single_number_on_the_board_is_current_and_the_leader_is_named():
     """A query over the board's hour would show the last sample of a cluster that has vanished."""

@@ -49,6 +49,8 @@ class JournalBackend(BaseJournalBackend):
     raises `HistoryGone`, also in pickled copies of the backend. Create a new backend to continue with the remaining
     records.
 
+    The journal is the store's queue `optuna/<name>`, with the name URL-quoted. Do not claim or clear its items.
+
     Args:
         store: A client of the store.
         name: The journal's name. One journal holds any number of studies, and its readers read them all.

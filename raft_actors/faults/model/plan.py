@@ -323,7 +323,10 @@ class RuleBuilder[Added]:
 
 @dataclass(slots=True)
 class Plan(RuleBuilder[tuple[Rule, ...]]):
-    """The active rules, and counts of their effects. Each fault method returns the rules that it adds, for `remove`."""
+    """The active rules, and counts of their effects. Each fault method returns the rules that it adds, for `remove`.
+
+    Some invalid rules, such as a partition with one node on both sides, raise a plain `ValueError`.
+    """
 
     rules: tuple[Rule, ...] = ()
     """The rules, oldest first. They are immutable, and can be sent to another process and passed to `set_rules`

@@ -209,9 +209,8 @@ def passing_faults(run: Run) -> set[str]:
     return passing
 
 
-def test_the_manual_lists_each_fault_that_passes() -> None:
-    page = (ROOT / "docs/reference/runs.md").read_text()
-    section = page.partition("### What the check cannot see")[2].partition("\n#")[0]
+def test_the_docstring_lists_each_fault_that_passes() -> None:
+    section = " ".join((analysis.check_run.__doc__ or "").partition("The check cannot see:")[2].split())
     reasons = {reason for case in CASES.values() for reason in (case.passes | case.passes_timed_out).values()}
     assert [reason for reason in reasons - {CORRECT} if reason not in section] == []
 

@@ -74,7 +74,7 @@ class TestARowFitsItsFrame:
     def test_an_unknown_column_is_named(self) -> None:
         assert (
             validation_error(FRAMES["ops"], OP | {"colour": "red"})
-            == "unknown column 'colour' in a recorded row: use only the columns in docs/reference/runs.md"
+            == "unknown column 'colour' in a recorded row: use only the columns in docs/guide/analysis.md#columns"
         )
 
     def test_a_row_must_be_a_dict(self) -> None:

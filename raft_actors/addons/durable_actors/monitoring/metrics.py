@@ -31,8 +31,14 @@ from raft_actors.common.process import BOUNDS_S, RequestTimes
 
 UNSAVED_AGE: Final = "raft_durable_unsaved_age_seconds"
 ACTOR_METRICS: Final = {
-    "raft_durable_calls_total": ("Calls that have ended.", ("method", "outcome")),
-    "raft_durable_call_seconds_total": ("Time that calls have spent in the actor.", ("method", "phase")),
+    "raft_durable_calls_total": (
+        "Calls that have ended: returned, raised, replayed, interrupted, cancelled or failed.",
+        ("method", "outcome"),
+    ),
+    "raft_durable_call_seconds_total": (
+        "Time that calls have spent in the actor, in the phases wait, run, pickle and commit.",
+        ("method", "phase"),
+    ),
     "raft_durable_commits_total": ("Commits that have written something.", ()),
     "raft_durable_commit_seconds_total": ("Total time of those commits.", ()),
     "raft_durable_commit_seconds_bucket_total": ("Commits that took at most `le` seconds.", ("le",)),
@@ -42,7 +48,7 @@ ACTOR_METRICS: Final = {
 """Each metric's description, and its labels after `group` and `class_name`."""
 COLLECTION_METRICS: Final = {
     "live": ("raft_entities_live", "Entities in a host's memory."),
-    "sleeping": ("raft_entities_sleeping", "Entities that are stored, and in no host's memory."),
+    "sleeping": ("raft_entities_sleeping", "Stored entities in no host's memory, as the first host counts them."),
     "overdue": ("raft_entities_overdue_messages", "Messages that have been due for over a minute."),
     "failing": ("raft_entities_failing_messages", "Messages whose last delivery has failed."),
 }

@@ -66,6 +66,22 @@ def assert_survives_crashes(
     function uses the Ray cluster that this process is connected to, or else starts a local one. It removes the store
     and all actors of the runs. If this process is killed, the next crash test on that cluster removes the store.
 
+    - The scenario's return values are compared like `==`, with three differences: types must match, NaN equals NaN, and
+      arrays and objects without `__eq__` are compared by content. Round floats whose last digits may vary.
+    - The scenario runs in another process, with your import path and your job's runtime environment. Patches of the
+      test's process do not apply there. You cannot pass an actor handle or `ObjectRef` into a run, or return one. If
+      the constructor needs a handle, create it in a function, as in `args=lambda: (Helper.remote(),)`.
+    - Only the given actor is killed. Durable actors that it creates stay durable, even in the run on the plain class.
+    - Overlapping calls are grouped into different commits in each run, so a run may end before its crash point. Such a
+      run has no crash, and the progress output says so. The test fails if no run with a crash could be compared.
+    - `kv.start` in a run connects to the test's store. If it passes new limits, the run is repeated on a store with
+      those. `kv.shutdown` does nothing. Backups, restores, recoveries and `kv.admin.delete_archive` raise
+      `ConfigError`.
+    - What is not isolated: files, buckets, other services, and an actor that your code looks up with an explicit
+      `namespace=`.
+    - Detached actors and placement groups of a run are removed. A detached actor without a name cannot be removed, so
+      the test raises `ConfigError` if one is still alive.
+
     Args:
         actor_class: A class with `@kv.durable`, with or without `@ray.remote`.
         scenario: A sync or async function that takes the actor's handle, and returns what it has seen. The result must
