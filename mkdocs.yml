@@ -58,7 +58,6 @@ nav:
       - guide/simulation.md
       - guide/finding-bugs.md
       - guide/analysis.md
-      - reference/runs.md
   - The store:
       - guide/keys.md
       - guide/transactions.md
@@ -71,14 +70,10 @@ nav:
   - Operations:
       - operations/deploy.md
       - operations/kubernetes.md
-      - operations/members.md
-      - operations/archive.md
       - operations/recovery.md
-      - operations/monitoring.md
       - operations/security.md
       - operations/troubleshooting.md
       - operations/upgrade.md
-      - operations/command-line.md
   - Add-ons:
       - addons/durable-actors.md
       - addons/entities.md
@@ -87,6 +82,8 @@ nav:
       - addons/optuna.md
   - Reference:
       - reference/configuration.md
+      - reference/command-line.md
+      - reference/metrics.md
       - reference/api/store.md
       - reference/api/types.md
       - reference/api/admin.md

@@ -90,6 +90,8 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
     If the leader steps down within the longest election timeout after the fault, and before another fault, the period
     includes that outage.
 
+    fault_id, kind, target, t_start: as in `run.faults`.
+
     in_force: whether the fault had not ended when the recording did. overlaps: the ids of the faults whose periods
     overlap this one, as in "f2, f3", or null. Each of these faults shows what happened in the common time.
 

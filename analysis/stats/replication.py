@@ -77,7 +77,9 @@ def elections(events: Run | pd.DataFrame, *, clock_bound_ns: int = 0) -> pd.Data
 def replication_lag(samples: Run | pd.DataFrame) -> pd.DataFrame:
     """Returns each member's lag: the `samples` that have a commit index, by time, with the column `behind_entries`.
 
-    That is the number of entries that some member knew to be committed by then, while the sampled member did not.
+    The other columns are `time`, `t_sample` and `member`.
+
+    The lag is the number of entries that some member knew to be committed by then, while the sampled member did not.
     Members answer milliseconds apart, and so the lag of a busy store is never quite 0. One clock, the recorder's,
     stamps the samples of all machines. Several runs are treated separately, and named in `run` or `run_uid`.
 

@@ -3,8 +3,6 @@
 Each client is a process. Its spans and operations are *slices*, nested as they were called, and the parts of an
 operation's latency (parts.py) are nested in the operation. The parts follow each other in a fixed order: their lengths
 are measured, but their positions are not.
-
-The parts' lengths are measured, but their positions are not.
 """
 
 from __future__ import annotations

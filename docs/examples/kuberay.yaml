@@ -33,32 +33,32 @@ spec:
       minReplicas: 1
       maxReplicas: 1
       rayStartParams: {}
-      labels: # Ray's, which --placement names
+      labels: # Ray's, which --placement names. Without them, members could go to pods without a volume
         raft: a
       template:
         metadata: &member
           labels:
             raft-actors: member
         spec:
-          terminationGracePeriodSeconds: 60 # Ray drains for 30 s
+          terminationGracePeriodSeconds: 60 # Ray drains for 30 s, which is all of Kubernetes' default
           affinity: &apart
             podAntiAffinity:
               requiredDuringSchedulingIgnoredDuringExecution:
-                - topologyKey: kubernetes.io/hostname
+                - topologyKey: kubernetes.io/hostname # one member on each machine; or topology.kubernetes.io/zone
                   labelSelector:
                     matchLabels:
                       raft-actors: member
           securityContext: &user
             runAsUser: 1000
             fsGroup: 1000
-            fsGroupChangePolicy: OnRootMismatch
+            fsGroupChangePolicy: OnRootMismatch # or each start of the pod opens the data to the group
           containers: &containers
             - name: ray-worker
               image: *image
               env:
-                - name: RAFT_ACTORS_HOME
+                - name: RAFT_ACTORS_HOME # the default directory is lost with the container
                   value: /raft/data
-                - name: RAY_worker_niceness # at Ray's 15, busy neighbours would starve the members
+                - name: RAY_worker_niceness # at Ray's 15, a busy driver would starve a lock's holder
                   value: "0"
               volumeMounts:
                 - name: raft

@@ -45,6 +45,7 @@ FIRST = (kv.durable, kv.entities, kv.send, kv.start, kv.connect)
 OVERLOADED = (kv.durable, kv.admin.restore_snapshot, kv.admin.recover, kv.admin.recover_from_archive)
 WRAPPERS = ("TimedRequest[", "Steps[", "-> Arguments", "awaited(", "submitted(")
 
+
 def public_names() -> dict[str, object]:
     """What `kv` shares with another package has one entry, under `kv`."""
     return {
@@ -54,12 +55,15 @@ def public_names() -> dict[str, object]:
         if package is kv or name not in kv.__all__ or getattr(package, name) is not getattr(kv, name)
     }
 
+
 def serve_names() -> list[str]:
     """The names that only `serve` has. They are not imported, because `Adapter` needs `ray[serve]`."""
     return [f"{serve.__name__}.{name}" for name in serve.__all__ if name not in kv.errors.__all__]
 
+
 def is_error(value: object) -> bool:
     return isinstance(value, type) and issubclass(value, Exception)
+
 
 def part_of(path: str, value: object) -> str:
     if is_error(value):
@@ -76,9 +80,11 @@ def part_of(path: str, value: object) -> str:
         return "durable-actors"
     return PART_OF_PACKAGE[sys.modules[path.rpartition(".")[0]]]
 
+
 def directive(part: str, path: str, options: str = "") -> str:
     level = 2 if part in WHOLE_PAGES else 3
     return f"::: {path}\n    options: {{heading_level: {level}, {options}}}\n\n"
+
 
 def entries() -> dict[str, str]:
     """The mkdocstrings directives of each part: `FIRST`, functions, then classes, each before its coroutine twin."""
@@ -108,6 +114,7 @@ def entries() -> dict[str, str]:
         parts["serve"] += directive("serve", path, "inherited_members: false")
     return parts
 
+
 def public_errors() -> dict[type[raft_actors.RaftActorsError], str]:
     """Each public error with the path of its entry in the reference."""
     names = public_names() | {
@@ -119,8 +126,10 @@ def public_errors() -> dict[type[raft_actors.RaftActorsError], str]:
             paths.setdefault(value, path)
     return paths
 
+
 def table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
     return "".join(f"| {' | '.join(row)} |\n" for row in (head, ("---",) * len(head), *rows))
+
 
 def error_tree() -> str:
     """A table with each class below its base class. The texts are the first two paragraphs of the docstrings."""
@@ -174,6 +183,7 @@ def help_texts(command: click.Command, name: str, parent: click.Context | None =
         if not child.hidden:
             yield from help_texts(child, child_name, context)
 
+
 def generated_parts() -> dict[str, str]:
     commands = [*help_texts(raft_kv, "raft-kv"), *help_texts(raft_analysis, "raft-analysis")]
     tables = {"errors": error_tree(), "columns": column_tables(), **metric_tables()}
@@ -200,6 +210,7 @@ def faults_of(site: Path) -> list[str]:
         *(f"{path} has no docstring" for path, value in public_names().items() if lacks_docstring(value)),
         *(f"the reference shows {wrapper}" for wrapper in WRAPPERS if wrapper in text),
     ]
+
 
 if __name__ == "__main__":
     action, folder = sys.argv[1:]

@@ -147,6 +147,9 @@ def dump(common: Common, file: str, force: bool, backup: str | None, storage_opt
     The dump shows the store at one moment, and includes every write that was acknowledged before the command began, and
     the stored settings of queues and similar objects. Pickled values are exported without being unpickled. Locks, and
     keys that are attached to a lease, are left out.
+
+    The quota is left out too, and so are the records that keep a client's retried write from being applied twice. The
+    command first saves a temporary backup, which needs space beside FILE, or in TMPDIR for a pipe or a bucket.
     """
     with nullcontext(file) if file == "-" else uploaded(file, storage_options, replace=force) as local:
         _dump(common, local, force, backup, storage_options)

@@ -2,6 +2,10 @@
 
 For example, a 403 becomes `BucketForbidden`, with a sentence on what to check. cloud.py calls `advice_for` when a
 request fails. The advice never quotes the server's response, which may echo a key id or a token.
+
+Two causes are easy to miss. A server that rejects the SHA-256 checksum needs
+`AWS_REQUEST_CHECKSUM_CALCULATION=when_required` on every node. Azurite's endpoint must end with the account's name, as
+in `http://127.0.0.1:10000/devstoreaccount1`.
 """
 
 from __future__ import annotations

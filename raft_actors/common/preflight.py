@@ -15,6 +15,8 @@ store is also rejected if the data's file system lacks `flock`, `fdatasync`, `fs
     sched_getaffinity             All cores are counted.
     malloc_trim                   Freed memory stays with the process.
     the boot id, the mounts       A warning may be missing.
+
+Any build of Python works but the free-threaded one (`make test-platforms`).
 """
 
 from __future__ import annotations

@@ -14,6 +14,21 @@ timeout of 0.5 s, the call raises after `SILENCE_S_MIN`. With one of an hour, it
 `Head` sends the probes and runs the requests. `ask_head` makes one request, and `slices` splits any other wait.
 
 Outside a scope, a request runs in the calling thread. Members and the keeper have no caller, and wait for the head.
+
+How long connected clients work without the head (`make campaign NAME=netns-head`; Ray 2.61, three hosts in network
+namespaces):
+
+    the head is    a connected client works for
+    killed         61 s, or 120 s with RAY_gcs_rpc_server_reconnect_timeout_s=120 on every machine and driver
+    frozen         122 s
+    cut off        72 s, or 122 s without gRPC keepalives; a cut of 20 s needs no restart
+
+A cut-off head declares the other nodes dead after 50 to 65 s, and they exit even if the link returns. Worker nodes can
+survive a restart of the head with `RAY_gcs_storage=rocksdb`, and `RAY_gcs_storage_path` on a volume (alpha in Ray
+2.60). The members then continue, but no automatic test covers that.
+
+Ray does not print an uncaught `HeadUnreachable` while it waits for the head, so a program should catch and print it. A
+driver's exit takes seconds with a dead head, and about a minute with a frozen one.
 """
 
 from __future__ import annotations

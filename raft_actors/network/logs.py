@@ -2,6 +2,9 @@
 
 Ray prints an actor's stderr on the driver's terminal, so only warnings and errors go there. All lines go to a file
 beside Ray's own: `worker-ID.raft.log` beside `worker-ID.err`.
+
+`RAFT_ACTORS_LOG_LEVEL` sets one level for both. `INFO` logs changes of the members' states, roles and membership, and
+`DEBUG` also their messages and writes.
 """
 
 from __future__ import annotations

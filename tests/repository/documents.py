@@ -27,16 +27,16 @@ def anchor_of(heading: str) -> str:
     return re.sub(r"[^\w\- ]", "", heading).strip().lower().replace(" ", "-")
 
 
+def resolves(link: str, document: Path) -> bool:
+    """Whether the file and the heading exist that this relative link of the document names."""
+    target, _, anchor = link.partition("#")
+    path = document.parent / target if target else document
+    return path.exists() and (not anchor or anchor in map(anchor_of, HEADING.findall(path.read_text())))
+
+
 def missing_links(document: Path) -> list[str]:
-    missing = []
-    for link in LINK.findall(document.read_text()):
-        if re.match(r"[a-z]+:", link):
-            continue
-        target, _, anchor = link.partition("#")
-        path = document.parent / target if target else document
-        if not path.exists() or (anchor and anchor not in map(anchor_of, HEADING.findall(path.read_text()))):
-            missing.append(link)
-    return missing
+    links = [link for link in LINK.findall(document.read_text()) if not re.match(r"[a-z]+:", link)]
+    return [link for link in links if not resolves(link, document)]
 
 
 @cache

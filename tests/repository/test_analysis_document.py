@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from raft_actors import analysis, simulate
-from raft_actors.recording.schema import FRAMES, Column, FrameSchema
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.repository.blocks import DOCS, blocks
 

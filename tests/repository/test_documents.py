@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import publish
-from tests.repository.documents import DOCUMENTS, ROOT, missing_commands, missing_links, missing_tests
+from tests.repository.documents import DOCUMENTS, ROOT, missing_commands, missing_links, missing_tests, resolves
 from tests.support.repository.blocks import (
     CHAT_MODULE,
     DOCS,
@@ -85,9 +85,13 @@ def test_no_text_advises_installing_our_name_from_an_index() -> None:
     assert not [ids(path) for path in (*DOCUMENTS, *code, *examples) if by_name.search(path.read_text())]
 
 
-def test_the_product_names_only_pages_that_exist() -> None:
-    code = "".join(path.read_text() for folder in FOLDERS for path in (ROOT / folder).rglob("*.py"))
-    assert not [page for page in re.findall(r"\bdocs/internals/[\w./-]*\w", code) if not (ROOT / page).exists()]
+def test_the_product_and_the_examples_name_only_pages_and_headings_that_exist() -> None:
+    code = [path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")]
+    others = [*DOCS.glob("examples/*.py"), *DOCS.glob("examples/*.yaml"), *DOCS.glob("monitoring/*")]
+    text = "\n".join(path.read_text() for path in (*code, *others))
+    links = set(re.findall(r"(?<![\w/])docs/[\w./-]*\w(?:#[\w-]+)?", text))
+    assert "docs/guide/analysis.md#columns" in links
+    assert not [link for link in links if not resolves(link, ROOT / "README.md")]
 
 
 @pytest.mark.parametrize("page", GUIDE, ids=ids)

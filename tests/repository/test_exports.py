@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
-import pydoc
 import re
 import runpy
 import sys
@@ -127,7 +126,9 @@ def test_an_undocumented_public_name_fails_the_build(
     assert generate["faults_of"](tmp_path) == []
     monkeypatch.setattr(analysis, "__all__", [*analysis.__all__, "new"])
     monkeypatch.setattr(analysis, "new", lambda: None, raising=False)
-    assert generate["faults_of"](tmp_path) == [f"raft_actors.analysis.new has no {what}" for what in ("entry", "docstring")]
+    assert generate["faults_of"](tmp_path) == [
+        f"raft_actors.analysis.new has no {what}" for what in ("entry", "docstring")
+    ]
 
 
 def test_the_generated_tables_have_every_column_and_metric(generate: dict[str, Any]) -> None:

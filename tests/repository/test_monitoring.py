@@ -17,12 +17,14 @@ from tests.support.cluster.metrics import labels_by_name
 
 MONITORING = Path(__file__).resolve().parents[2] / "docs" / "monitoring"
 
+
 def expressions() -> list[str]:
     """The PromQL queries of the dashboard and the alerts."""
     board = json.loads((MONITORING / "board.json").read_text())
     rules = yaml.safe_load((MONITORING / "rules.yml").read_text())
     found = [target["expr"] for panel in board["panels"] for target in panel["targets"]]
     return found + [rule["expr"] for group in rules["groups"] for rule in group["rules"]]
+
 
 @pytest.mark.parametrize("expression", expressions())
 def test_a_query_uses_existing_metrics_and_labels(expression: str) -> None:
@@ -33,11 +35,13 @@ def test_a_query_uses_existing_metrics_and_labels(expression: str) -> None:
     asked = re.findall(r"by \(([^)]*)\)", expression) + re.findall(r"(\w+)!?=\"", expression)
     assert {label.strip() for each in asked for label in each.split(",")} <= labels
 
+
 def test_each_alert_waits_and_says_what_to_do() -> None:
     rules = yaml.safe_load((MONITORING / "rules.yml").read_text())
     for rule in (rule for group in rules["groups"] for rule in group["rules"]):
         assert rule["for"]
         assert rule["annotations"].keys() == {"summary", "action"}
+
 
 def test_a_single_number_on_the_board_is_current_and_the_leader_is_named():
     """A query over the board's hour would show the last sample of a cluster that has vanished."""

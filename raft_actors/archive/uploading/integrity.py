@@ -8,6 +8,9 @@ A flaw that either finds counts as a loss only after a new *survey*, an analysed
 it. The uploader then repairs the archive with a new snapshot.
 
 A check takes up to 11 requests on S3.
+
+An inspection runs every 50 s. Older states that needed a lost object stay lost. So if a bucket expires objects after
+two days or more, a running store loses only its older restore points, but a stopped store loses its archive.
 """
 
 from __future__ import annotations

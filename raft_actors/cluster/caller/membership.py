@@ -354,6 +354,9 @@ class Members:
     def move_leader(self, to: int | None = None, *, timeout_s: float | None = TIMEOUT_S) -> int:
         """Transfers leadership (dissertation §3.10). First waits for a member whose server is still loading the state.
 
+        The call fails if no successor is ready within its timeout, and the leader then stays. So pass a longer
+        `timeout_s` if a member needs over 10 s to load its state.
+
         Args:
             to: Id of the member that should become the leader. The default is the most up-to-date voter that is ready.
             timeout_s: Seconds that the call may take.

@@ -15,6 +15,26 @@ configuration names. If any voter is lost or reports a bad disk, the first row t
     no majority; the group has an archive        bring the data back, or `recover --from-archive`
     no majority; at least one voter is not lost  bring the data back, or `recover --from` such a voter
     all voters are lost                          bring the data back, or shut down and restore a backup
+
+docs/operations/troubleshooting.md#member-states has the usual errors of a member. The rarer ones have these cures,
+where *restart* is `raft-kv restart-member`, and *replace* is `raft-kv member replace`:
+
+- "exists on several machines": Move the outdated copy away. If you cannot tell which it is, replace.
+- "a newer one may be on a node that does not answer": After 30 s, the member opens the directory that was found. If
+  that may be an old copy, move it away first.
+- "is an old copy": Bring the member's own disk back, or replace.
+- "ran before, but its data directory is on no live node": Bring the disks back. If all are lost, shut down, and restore
+  a backup or start empty.
+- "IDENTITY" is missing or damaged: Restore that file, or replace.
+- "belongs to member M": Give each member its own directory back.
+- "is outdated": The directory was moved while in use. Replace.
+- "has format N": Install the newer version that wrote it.
+- "commands were accepted by version V": Another version of your class wrote log entries. Replace. Without a majority,
+  see the manual's page on state machines.
+- "no space to write lost data again": Free some space. Do not restart until then, because the member rewrites the lost
+  data from memory.
+- `snapshot_error`: Check the disk, or your `snapshot` method. The previous snapshot is intact, and the member retries
+  at least once a minute.
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@ A *check* is one pass of the keeper's loop (check.py). The demand ends with the 
 
 The new machine may be *useless*: it cannot take a member, for example because `data_dir` is not writable there. The
 next machine would probably be the same. So the keeper pauses the demand for 10 minutes, then for 20, and so on.
+
+The keeper does not ask at a first start, without a majority, with a `placement`, or with `replace_after_s=math.inf`.
+Ray chooses the node type, which may have a GPU. Version 1 of the autoscaler launches nothing while there is a worker
+node without a member, even if that node cannot take one. `status`, `doctor` and `kv.status().demand` show the request.
 """
 
 from __future__ import annotations

@@ -3,6 +3,19 @@
 For example, the spot instance of member 2 gets its notice. Member 2 keeps voting while the reconciler moves it to
 another machine. If no successor can be ready in time, the reconciler puts member 2 into `state.leaving`. This file then
 makes member 2 transfer leadership, close its log and exit, before the machine is switched off.
+
+A drain may have a *deadline*, at which the node stops: after SIGTERM, that is 30 s later. The special cases of a drain:
+
+- The store has a `placement`. The member exits within seconds, keeps its slot, and comes back with its disk.
+- No machine is free, and the others are a majority. The member waits for a machine until 30 s before the deadline, then
+  exits and is treated as lost. Without a deadline, it exits at once.
+- No machine is free, and no majority would remain. Members share a machine, so a write may be on only one disk. They
+  spread out again as machines join.
+- Every member's node is draining, and no other node can take a member. The members exit 30 s before the deadline, or at
+  once without a deadline. If another node is alive but unusable, `status` names it, and they wait for it until 4 s
+  before any deadline.
+
+Recorders and fault injectors end with their node.
 """
 
 from __future__ import annotations

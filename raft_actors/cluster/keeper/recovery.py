@@ -14,6 +14,8 @@ several checks (check.py), which call these functions in order:
 
 A keeper that crashes continues from the record. The first record precedes the first kill, and the second precedes the
 first new member. So no keeper kills the new members, or keeps the old members.
+
+With a `placement`, a recovery by `recover_after_s` waits for live nodes with the members' labels.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 `status` uses this to explain why a member keeps restarting. Only Ray's head is asked, because a task or an actor on the
 affected node may be the monitor's next victim.
+
+The recorder and the fault injector do not restart. If the first is killed, the recording ends early, but still loads.
+If the second is killed, injected network faults end.
 """
 
 from __future__ import annotations

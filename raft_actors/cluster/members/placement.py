@@ -6,6 +6,20 @@ machines and zones. A *pin* is the Ray actor options that tie a member to its no
 
 Members are pinned by address or by label, never by node id, because a machine gets a new node id when it restarts.
 Among the Ray nodes that match a pin, a member only prefers one (`node_within`).
+
+Ray nodes that share an address count as one machine. For a new member, the keeper prefers, in this order:
+
+- The zone with the fewest members, by the Ray label `ray.io/availability-zone` or `topology.kubernetes.io/zone`.
+- The head, which is never scaled down.
+- On-demand nodes. If your spot nodes lack the label `ray.io/market-type=spot`, start them with
+  `RAY_NODE_MARKET_TYPE=spot`.
+- Nodes without GPUs, because a member keeps its node from being scaled down.
+
+With a user's `placement`:
+
+- Ray's operators, as in `in(a,b)` or `!a`, raise `ConfigError`, because a member needs one place to come back to.
+- If several machines have a member's labels, it gets the one with the fewest members, and stays with its disk there,
+  even if the machine returns with a new address. Members share a machine only if no free one matches.
 """
 
 from __future__ import annotations

@@ -10,6 +10,15 @@ A member frees space by taking a snapshot, which itself needs space. So as space
 
 `DiskBudget` computes the limits of the disk. `Capacity.update` combines them with the limits of the log, and engine.py
 passes the result to core/free_space.py.
+
+A member reports its shortage of space as `Pressure`. At "low" it has no space for two more snapshots and six reserves,
+and at "short" none for one more snapshot and three reserves. It counts its older snapshot as free space. The reserve is
+a sixteenth of the disk, and at most 32 MiB; `df` counts it as used, and `du` does not. So writes that add data fail
+once the state takes almost half of the disk.
+
+The manual's sizes follow from this. The disk holds two snapshots, a third while it is written, the log and the reserve.
+A snapshot is at most about as large as the quota, and the log a little larger. Memory holds the state and the log since
+the last snapshot, and 500 MiB more for the member's two processes, their buffers and the history for watches.
 """
 
 from __future__ import annotations

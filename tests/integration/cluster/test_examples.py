@@ -32,8 +32,8 @@ EXAMPLES = sorted(
     set((REPOSITORY / "docs" / "examples").glob("*.py")) - {SERVE_CAP, SWEEP, CHAT_MODULE, INDEXER, *PROGRAMS}
 )
 """Without the example for Ray Serve, which tests/integration/libraries runs, and the programs of test_programs.py."""
-MANY_STARTS = ("archive.md", "state-machine.md")
-"""These pages start seven stores. In CI, test_restoring.py and test_new_code.py test what they show."""
+MANY_STARTS = ("deploy.md", "state-machine.md")
+"""These pages start several stores. In CI, test_restoring.py and test_new_code.py test what they show."""
 
 
 @pytest.fixture(scope="module")

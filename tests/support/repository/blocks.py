@@ -24,7 +24,7 @@ SERVE_PAGE = ADDONS / "serve-tasks.md"
 FAULTS_PAGE = DOCS / "guide" / "faults.md"
 """Its blocks "py" and "sh" are separate experiments, which test_fault_experiments.py, test_bench_simulated.py and
 tests/campaigns/laptop.py run."""
-ARCHIVE_PAGE = DOCS / "operations" / "archive.md"
+DEPLOY_PAGE = DOCS / "operations" / "deploy.md"
 RUN_ELSEWHERE = (
     "analysis.md",
     "testing.md",
@@ -33,7 +33,7 @@ RUN_ELSEWHERE = (
 )
 """Run by tests/repository/test_analysis_document.py, tests/unit/testing/test_plugin.py and
 tests/unit/simulation/test_guide.py."""
-_GUIDES = sorted([*GUIDE, ARCHIVE_PAGE, DURABLE_PAGE, ENTITIES_PAGE, ADDONS / "optuna.md"], key=lambda page: page.name)
+_GUIDES = sorted([*GUIDE, DEPLOY_PAGE, DURABLE_PAGE, ENTITIES_PAGE, ADDONS / "optuna.md"], key=lambda page: page.name)
 PAGES_ON_RAY = [
     DOCS / "quickstart.md",
     DOCS / "concepts.md",

@@ -19,6 +19,7 @@ PRINTS: Final = {
     "ports.py": "[8000, 8001, 8002]\n8001\n",
     "quota.py": "[True, True, True, False]\n1 free\n",
     "registry.py": "[True, True, True] ['workers/a', 'workers/b', 'workers/c']\n['workers/a', 'workers/c']\n",
+    "restore_points.py": "None 7\nrestored 7\n",
     "singleton.py": "a, then b: True\n",
     "store.py": "{'state': 'done'}\n",
     "supervisor.py": "total: 70210 expected: 70210\nrestarted: True\n",

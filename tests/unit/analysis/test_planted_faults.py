@@ -24,7 +24,6 @@ from raft_actors.analysis.answers import was_anything_lost
 from raft_actors.analysis.checker.call_table import rows_of
 from raft_actors.kv.server import keyspace
 from raft_actors.recording.schema import WRITE_OPS, Row
-from tests.support.repository.sources import ROOT
 
 pytestmark = pytest.mark.cpu_only
 
