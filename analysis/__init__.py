@@ -19,6 +19,7 @@ The names, by purpose:
 - Replication: `replication_lag`, `rpc_latency`, `batch_sizes`.
 - Durable actors: `call_times`, `attribute_writes`, `actor_crashes`.
 - Correctness: `check_run` returns a `RunVerdict`; `save_timeline` draws a violation; `write_porcupine` exports calls.
+- Raft's safety properties: `check_raft` returns a `RaftVerdict`.
 - Figures and pages: `overview`, `resources`, the `plot_*` functions, `write_report`, `write_comparison`.
 """
 
@@ -42,6 +43,9 @@ if TYPE_CHECKING:
     from raft_actors.analysis.checker.history import Op as Op
     from raft_actors.analysis.checker.history import Outcome as Outcome
     from raft_actors.analysis.checker.porcupine import write_porcupine as write_porcupine
+    from raft_actors.analysis.checker.raft import RaftVerdict as RaftVerdict
+    from raft_actors.analysis.checker.raft import RaftViolation as RaftViolation
+    from raft_actors.analysis.checker.raft import check_raft as check_raft
     from raft_actors.analysis.checker.search import Judgement as Judgement
     from raft_actors.analysis.checker.search import Spent as Spent
     from raft_actors.analysis.checker.search import Verdict as Verdict

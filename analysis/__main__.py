@@ -21,7 +21,7 @@ from raft_actors import analysis
 from raft_actors._version import __version__
 from raft_actors.analysis import wording
 from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB
-from raft_actors.analysis.exit_codes import OF_JUDGEMENT, Question, Questions, preserve_exit_code
+from raft_actors.analysis.exit_codes import NO, OF_JUDGEMENT, Question, Questions, preserve_exit_code
 from raft_actors.analysis.terminal import echo, escaping_errors, printable, progress_bar
 from raft_actors.common import checks
 from raft_actors.common.checks import TIME_LIMIT
@@ -224,19 +224,21 @@ def check_command(
     figures: Path | None,
     export: str | None,
 ) -> None:
-    """Check whether a run is linearizable.
+    """Check a run's linearizability, and Raft's safety.
 
     RUN is the directory of a recorded run. A run is linearizable if a single store that executes one operation at a
-    time could have returned all the results that the clients saw.
+    time could have returned all the results that the clients saw. The second verdict is on the members' leaders and
+    logs, by Figure 3 of the Raft paper.
 
-    Exit code: 0 if the run is linearizable; 1 if it is not; 2 after an error, such as a missing run; 3 if the check
-    could not decide, for example within --time-budget and --memory-budget.
+    Exit code: 1 if either check finds a violation; 2 after an error, such as a missing run; otherwise 0 if the run is
+    linearizable, and 3 if that could not be decided, for example within --time-budget and --memory-budget.
     """
     loaded, verdict = _load_and_check(run, time_budget, memory_budget)
     _note_simulation(loaded)
-    code = OF_JUDGEMENT[verdict.judgement.value]
+    of_raft = analysis.check_raft(loaded)
+    code = NO if of_raft.violations else OF_JUDGEMENT[verdict.judgement.value]
     with preserve_exit_code(code):
-        click.echo(_render_verdict(output, verdict))
+        click.echo(_render_verdict(output, verdict, of_raft))
         _note_stopped_members(output, loaded)
         if export is not None:
             with nullcontext(sys.stdout) if export == "-" else replacing(export, "w") as file:
@@ -261,7 +263,7 @@ def check_command(
 def report_command(run: Path, other: Path | None, output: Path | None, time_budget: float, memory_budget: int) -> None:
     """Write an HTML report on a run, or on two runs.
 
-    RUN is the directory of a recorded run. The report has the result of the linearizability check, charts and tables,
+    RUN is the directory of a recorded run. The report has the results of `check`, charts and tables,
     in one file that can be read offline. If a second run OTHER is given, the report compares the speed of the two runs
     instead. The command prints the report's path.
     """
@@ -358,8 +360,8 @@ def _draw(verdict: analysis.RunVerdict, directory: Path) -> None:
         echo(f"key {key.key!r:.80}: {path}", err=True)
 
 
-def _render_verdict(output: str, verdict: analysis.RunVerdict) -> str:
-    """Renders the verdict. The calls that have no order are listed even if a gap may explain them."""
+def _render_verdict(output: str, verdict: analysis.RunVerdict, of_raft: analysis.RaftVerdict) -> str:
+    """Renders the verdicts. The calls that have no order are listed even if a gap may explain them."""
     document = verdict.document()
     rows = verdict.failing_rows()
     if output == "table":
@@ -371,9 +373,11 @@ def _render_verdict(output: str, verdict: analysis.RunVerdict) -> str:
         phrase = phrases.get(document["judgement"], "could not be decided")
         lines = [f"{document['judgement'].upper()}: {counts} {phrase}", *verdict.reasons, *verdict.limits]
         text = "\n".join(map(printable, lines))
-        return f"{text}\n\n{wording.printable_table(rows)}" if len(rows) else text
+        raft_lines = [f"{of_raft.judgement.name}: {wording.RAFT_SAFETY[of_raft.judgement.value]}"]
+        raft_text = "\n".join(map(printable, [*raft_lines, *of_raft.reasons, *of_raft.limits]))
+        return "\n\n".join([text, *([wording.printable_table(rows)] if len(rows) else []), raft_text])
     texts = {name: "string" for name, kind in rows.dtypes.items() if kind == "object"}
-    return _dump(output, document | {"failing": _plain_rows(rows.astype(texts))})
+    return _dump(output, document | {"failing": _plain_rows(rows.astype(texts)), "raft": of_raft.document()})
 
 
 def _note_simulation(run: analysis.Run) -> None:

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 import pandas as pd
 from rich import filesize
 
+from raft_actors.analysis.checker.raft import RaftVerdict
 from raft_actors.analysis.checker.read_back import HEADS, accesses, loads, read_back
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.checker.verdict import RunVerdict
@@ -29,7 +30,16 @@ from raft_actors.analysis.stats.outages import describe_outages, faults_with_gap
 from raft_actors.analysis.stats.parts import MEANINGS, SLOW_MS, explain, has_parts, program_spans, slowest_spans
 from raft_actors.analysis.stats.replication import snapshots
 from raft_actors.analysis.stats.summary import summary
-from raft_actors.analysis.wording import CALLED, actor_name, counted, duration, fault_name, main_phase, percent
+from raft_actors.analysis.wording import (
+    CALLED,
+    RAFT_SAFETY,
+    actor_name,
+    counted,
+    duration,
+    fault_name,
+    main_phase,
+    percent,
+)
 from raft_actors.recording.schema import (
     ACTIVATION,
     COMMAND,
@@ -65,10 +75,13 @@ HISTORY: Final = {
 }
 
 
+type Tone = Literal["good", "bad", "open", "plain"]
+
+
 class Finding(NamedTuple):
     """A sentence, and its colour: "open" is a warning or a doubt, and "plain" a fact that is neither good nor bad."""
 
-    tone: Literal["good", "bad", "open", "plain"]
+    tone: Tone
     text: str
 
 
@@ -91,6 +104,18 @@ def outcome_of_chaos(run: Run, verdict: RunVerdict) -> list[Finding]:
     if verdict.judgement is Judgement.ILLEGAL:
         return [faults, Finding("bad", history)]
     return [faults, Finding("good" if verdict.judgement is Judgement.OK and effective else "open", history)]
+
+
+def was_raft_safe(verdict: RaftVerdict) -> list[Finding]:
+    """Returns a sentence on the verdict of `check_raft`, and then its reasons and limits."""
+
+    def sentence(text: str) -> str:
+        return f"{text[:1].upper()}{text[1:]}."
+
+    tones: dict[Judgement, Tone] = {Judgement.OK: "plain", Judgement.ILLEGAL: "bad", Judgement.UNKNOWN: "open"}
+    tone = tones[verdict.judgement]
+    reasons = [Finding(tone, sentence(text)) for text in (RAFT_SAFETY[verdict.judgement.value], *verdict.reasons)]
+    return [*reasons, *(Finding("plain", limit) for limit in verdict.limits)]
 
 
 def stopped_members(run: Run) -> list[Finding]:

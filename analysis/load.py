@@ -9,7 +9,7 @@ in its `meta`.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -63,7 +63,8 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
     A run of an older release has these limits:
 
     - 4.0 or earlier: it does not know whether a machine was overloaded, unless `raft-kv bench` recorded it. An
-      operation in a span also has the span's due time.
+      operation in a span also has the span's due time. An RPC has neither its arrival nor its reply's fields, and
+      an open one has no row.
     - 3.1 or earlier: it has no spans.
     - 3.0 or earlier: it has no stalls of disks.
     - 2.3 or earlier: `explain`, `plot_breakdown` and `plot_logs` raise `RunError`. The check misses early expiries,
@@ -120,7 +121,7 @@ def _run_of(directory: Path, meta: dict[str, Any], frames: dict[str, pd.DataFram
     """Returns the run without its outdated rows. Adds the column `fault` to the given frames."""
     written, frames = meta.get("rows", {}), dict(frames)
     complete = meta["closed"] and not unreadable and all(len(frames[name]) == written.get(name, 0) for name in FRAMES)
-    for name, outdated in (("calls", _outdated_calls), ("faults", _outdated_faults), ("spans", _outdated_spans)):
+    for name, outdated in _OUTDATED.items():
         if len(frames[name]) > 1 and (is_outdated := outdated(frames[name])).any():
             frames[name] = frames[name][~is_outdated].reset_index(drop=True)
             if name in written:  # lower the count of written rows too, or the dropped rows would look lost
@@ -149,6 +150,22 @@ _outdated_spans: Final = partial(_outdated, "span_id", "t_return")
 def _outdated_calls(calls: pd.DataFrame) -> pd.Series[bool]:
     """Marks the rows of unfinished calls that have been answered since, and so have a second row."""
     return (calls["outcome"] == "unfinished") & calls.duplicated(["process", "number"], keep=False)
+
+
+def _outdated_rpcs(rpcs: pd.DataFrame) -> pd.Series[bool]:
+    """Marks the rows of open RPCs that have a later row, or one with their end."""
+    is_open = rpcs["outcome"] == "open"
+    related = rpcs.loc[rpcs["t_sent"].isin(rpcs.loc[is_open, "t_sent"]), ["src", "dst", "t_sent", "outcome"]]
+    by_age = related.sort_values("outcome", key=lambda outcomes: outcomes != "open", kind="stable")
+    return is_open & by_age.duplicated(["src", "dst", "t_sent"], keep="last").reindex(rpcs.index, fill_value=False)
+
+
+_OUTDATED: Final[Mapping[str, Callable[[pd.DataFrame], pd.Series[bool]]]] = {
+    "calls": _outdated_calls,
+    "faults": _outdated_faults,
+    "rpcs": _outdated_rpcs,
+    "spans": _outdated_spans,
+}
 
 
 @checked()

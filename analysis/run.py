@@ -272,6 +272,11 @@ def gaps_of(run: Run, names: Iterable[str]) -> Iterator[str]:
     """Returns the reasons why rows of these frames may be missing."""
     if not run.meta["closed"]:
         yield "the run was cut off or is still being written: rows may be missing"
+    yield from lost_rows(run, names)
+
+
+def lost_rows(run: Run, names: Iterable[str]) -> Iterator[str]:
+    """Says which rows of these frames the run has counted as lost."""
     for name in names:
         written, loaded = run.meta.get("rows", {}).get(name, 0), len(getattr(run, name))
         if run.meta["closed"] and written != loaded:

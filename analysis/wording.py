@@ -49,6 +49,12 @@ FAILED: Final = "failed"
 """Stands in a table for a latency that is among the failures. "-" stands for too little data."""
 RANKED: Final = re.compile(r"(mean|max|p[\d.]+)_ms|(?P<side>one_|other_)ms")
 """The columns of `summary`, `percentiles` and `compare` in which a failure ranks as slower than every answer."""
+RAFT_SAFETY: Final = {
+    "ok": "the members' leaders and logs have Raft's safety properties",
+    "illegal": "the members' leaders or logs violate Raft's safety properties",
+    "unknown": "whether the members' leaders and logs have Raft's safety properties could not be decided",
+}
+"""What the verdict of `check_raft` says, by the value of its judgement."""
 RANKED_NOTE: Final = (
     f'A failure ranks as slower than every answer. "{FAILED}": the percentile is among the failures. "-": it needs '
     "more data, such as 100 operations for p99."

@@ -333,7 +333,8 @@ class _Order:
             late = next(call for call, span in zip(operation.calls, spans, strict=True) if span[1] == end)
             early = next(call for call, span in zip(operation.calls, spans, strict=True) if span[0] == start)
             raise NoOrder(
-                f"what was seen ended with write {end}, and this cannot have happened before {position}",
+                f"a call saw the key {late.key!r:.80} as it was before write number {end}, although the store had "
+                f"already reached write number {position}",
                 *self._calls_behind_floor(floor_setter, floor),
                 *(self._index.call_of(number) for number in (start, position, end)),
                 early,

@@ -1,7 +1,6 @@
 """Draws the RPCs between members as a sequence diagram: a *lane* for each member, with time from left to right.
 
-Only the sender records an RPC, and only once the RPC has ended (raft_actors/recording/calls.py). So a run has the
-times of the sending and of the answer, but neither the request's arrival nor what the answer said.
+stats/messages.py says when each request and reply left and arrived.
 """
 
 from __future__ import annotations
@@ -27,6 +26,7 @@ from raft_actors.analysis.plots.time_axis import FAULTS, LABEL_PT, PT_PER_INCH
 from raft_actors.analysis.run import Run, gaps_of, trimmed_until_ns
 from raft_actors.analysis.stats.faults import KILLS, fault_ends
 from raft_actors.analysis.stats.gaps import end_ns
+from raft_actors.analysis.stats.messages import between_members, messages_of
 from raft_actors.analysis.stats.roles import RolePeriod, spans_of
 from raft_actors.analysis.wording import counted, duration, fault_name
 from raft_actors.common.checks import checked, number
@@ -37,8 +37,6 @@ RPCS_MAX: Final = 200
 _MOMENT: Final = number("seconds since the run began", math.isfinite)
 WINDOW_NS: Final = 1_000_000_000
 """The length of a window of which only one end is known."""
-PRE_VOTE_BYTES: Final = 84
-"""The fixed size of a PreVote. RequestVote and TimeoutNow, which share its method `request_vote`, are shorter."""
 KINDS: Final[Mapping[str, dict[str, Any]]] = {
     "PreVote": {"color": "#6A3D9A", "linewidth": 1.5},
     "RequestVote": {"color": "#D55E00", "linewidth": 1.5},
@@ -46,9 +44,14 @@ KINDS: Final[Mapping[str, dict[str, Any]]] = {
     "AppendEntries": {"color": "#0072B2", "linewidth": 1.1},
     "heartbeat": {"color": "#7C8791", "linewidth": 0.8},
 }
+VOTING: Final = ("PreVote", "RequestVote", "TimeoutNow")
 OTHER_KIND: Final[dict[str, Any]] = {"color": "#CC79A7", "linewidth": 0.8}
-UNANSWERED: Final = {"dropped": "x", "unavailable": "o"}
-"""The marker of each outcome without an answer. Every other outcome gets an arrow."""
+UNDELIVERED: Final = {"dropped": "x", "unavailable": "o", "open": ">"}
+"""The marker of each fate of a message. A delivered one gets an arrow."""
+REPLY_ALPHA: Final = 0.55
+ESTIMATED: Final = (0, (4, 2))
+"""The dashes of a message whose times are estimates."""
+REFUSED: Final[dict[str, Any]] = {"marker": "s", "markersize": 5, "markerfacecolor": "#B00020", "markeredgewidth": 0}
 LANE_HALF: Final = 0.11
 """Half the thickness of a lane. Lanes are 1 apart."""
 FAULTS_NAMED_MAX: Final = 3
@@ -73,7 +76,9 @@ def plot_messages(
 ) -> Axes:
     """Plots the RPCs that members sent to each other in a window of time, with each member's role and term.
 
-    An arrow leads from an RPC's sending to the time of its answer. A cross marks the sending of a dropped RPC.
+    An arrow leads from a message's departure to its arrival. A reply is paler than its request, and begins with a red
+    square if it refuses. A cross ends a dropped message. On Ray, and in a run of release 4.0 or earlier, the times at
+    the callee are estimates, and the arrows are dashed.
 
     Without a window, it shows the first recorded election after a fault, or else the first recorded election. In a run
     without one, it shows a second at the first fault, or else at the first RPC.
@@ -93,7 +98,7 @@ def plot_messages(
     Raises:
         ConfigError: `start_s` or `end_s` is not a finite number, or the window does not end after its start.
     """
-    rpcs = _between_members(require_run(run))
+    rpcs = between_members(require_run(run))
     window = _given_window(start_s, end_s) or _default_window(run, rpcs)
     sent = rpcs[rpcs["t_sent"].between(window.start, window.end)]
     votes_first = sent.sort_values("method", key=lambda methods: methods != "request_vote", kind="stable")
@@ -105,7 +110,8 @@ def plot_messages(
     axes = axes_for(ax, run, height=2.2 + 0.9 * max(3, len(lanes)))
     _set_up_axes(axes, window, lanes)
     role_entries = _draw_lanes(axes, run, window, lanes)
-    rpc_entries = _draw_rpcs(axes, run, drawn, lanes)
+    messages = messages_of(run, drawn)
+    rpc_entries = _draw_messages(axes, messages, window, lanes)
     title = window.title
     if len(left_out):
         title += f" (only {RPCS_MAX} of {len(sent):,} RPCs; a shorter window shows all)"
@@ -115,14 +121,8 @@ def plot_messages(
     elif sent.empty:
         title = "No RPC between members is recorded in this window"
     _write_above(axes, title, _mark_faults(axes, run, window))
-    _write_below(axes, [*rpc_entries, *role_entries], " ".join(_caption(run, window)))
+    _write_below(axes, [*rpc_entries, *role_entries], " ".join(_caption(run, window, messages)))
     return axes
-
-
-def _between_members(run: Run) -> pd.DataFrame:
-    """Returns the RPCs that members sent. In the column `src`, a member is a number and a client is a string."""
-    members = [sender for sender in run.rpcs["src"].unique() if not isinstance(sender, str)]
-    return run.rpcs[run.rpcs["src"].isin(members)]
 
 
 def _roles(run: Run) -> pd.DataFrame:
@@ -166,7 +166,7 @@ def _first_election(run: Run, after_ns: int) -> Window | None:
     """Returns the window of the first election that was won after `after_ns`, and whose RPCs are in the run.
 
     The window leaves out the election timeout, beside which the votes would be too narrow to read."""
-    rpcs = _between_members(run)
+    rpcs = between_members(run)
     votes = rpcs[rpcs["method"] == "request_vote"]
     roles = _roles(run)
     wins = roles[(roles["role"] == "leader") & (roles["t_event"] > after_ns)]
@@ -229,49 +229,40 @@ def _spans_within(run: Run, member: int, window: Window) -> Iterator[RolePeriod]
             yield RolePeriod(begin, end, state, term)
 
 
-def _draw_rpcs(axes: Axes, run: Run, rpcs: pd.DataFrame, lanes: Mapping[int, int]) -> list[Artist]:
-    """Draws an arrow or a marker for each RPC. Returns the legend's entries."""
-    wins = _roles(run).query("role == 'leader'")
-    elected_ns = {(win["member"], win["term"]): win["t_event"] for win in wins.to_dict("records")}
-    kinds = set()
-    for rpc in rpcs.to_dict("records"):
-        kind, sent_s = _kind(rpc, elected_ns), rpc["t_sent"] / 1e9
-        kinds.add(kind)
+def _draw_messages(axes: Axes, messages: pd.DataFrame, window: Window, lanes: Mapping[int, int]) -> list[Artist]:
+    """Draws an arrow, or a line with a marker, for each message. Returns the legend's entries."""
+    is_refusal = messages["accepted"].eq(False).fillna(False)
+    for message in messages.assign(is_refusal=is_refusal).to_dict("records"):
+        kind, fate, is_reply = message["kind"], message["fate"], message["is_reply"]
         style: dict[str, Any] = KINDS.get(kind, OTHER_KIND) | {
-            "label": literal(kind),
-            "zorder": 3 if rpc["method"] == "request_vote" else 2,
+            "label": literal(f"{kind} reply" if is_reply else kind),
+            "linestyle": ESTIMATED if message["is_estimated"] else "-",
+            "alpha": REPLY_ALPHA if is_reply else 1,
+            "zorder": 3 if kind in VOTING else 2,
         }
-        sender, receiver = lanes[rpc["src"]], lanes[rpc["dst"]]
+        sender, receiver = lanes[message["src"]], lanes[message["dst"]]
         edge = math.copysign(LANE_HALF, receiver - sender)
-        if rpc["outcome"] in UNANSWERED:
-            # The line stops short of the receiver's lane, which shows whom the RPC was for.
-            ys = [sender + edge, receiver - 2.2 * edge]
-            axes.plot([sent_s, sent_s], ys, linestyle=":", markevery=[1], **style, **_marker(rpc["outcome"]))
+        until_ns = min(message["t_end"], max(window.end, message["t_sent"])) if fate == "open" else message["t_end"]
+        tail, head = (message["t_sent"] / 1e9, sender + edge), (until_ns / 1e9, receiver - edge)
+        if fate in UNDELIVERED:
+            # The line stops short of the receiver's lane, which shows whom the message was for.
+            axes.plot([tail[0], head[0]], [tail[1], receiver - 2.2 * edge], markevery=[1], **style, **_marker(fate))
         else:
-            tail, head = (sent_s, sender + edge), (sent_s + rpc["latency_ms"] / 1000, receiver - edge)
             axes.add_patch(
                 FancyArrowPatch(tail, head, arrowstyle="-|>", mutation_scale=10, shrinkA=0, shrinkB=0, **style)
             )
+        if message["is_refusal"]:
+            axes.plot(*tail, zorder=3, **REFUSED)
+    kinds = {*messages["kind"]}
     entries: list[Artist] = [Line2D([], [], label=kind, **style) for kind, style in KINDS.items() if kind in kinds]
     entries += [Line2D([], [], label=literal(kind), **OTHER_KIND) for kind in sorted(kinds - {*KINDS})]
-    outcomes = [outcome for outcome in UNANSWERED if outcome in {*rpcs["outcome"]}]
-    return entries + [Line2D([], [], color="#333333", linestyle="", label=each, **_marker(each)) for each in outcomes]
+    marks = {fate: _marker(fate) for fate in UNDELIVERED if fate in {*messages["fate"]}}
+    marks |= {"refused": REFUSED} if is_refusal.any() else {}
+    return entries + [Line2D([], [], color="#333333", linestyle="", label=name, **mark) for name, mark in marks.items()]
 
 
-def _marker(outcome: str) -> dict[str, Any]:
-    return {"marker": UNANSWERED[outcome], "markersize": 6.5, "markeredgewidth": 1.5, "markerfacecolor": "white"}
-
-
-def _kind(rpc: Mapping[Any, Any], elected_ns: Mapping[tuple[int, int], int]) -> str:
-    """Returns Raft's name for the request, or else its method. `elected_ns` has each win, by member and term."""
-    if rpc["method"] == "request_vote":
-        if rpc["bytes"] == PRE_VOTE_BYTES:
-            return "PreVote"
-        is_from_leader = rpc["t_sent"] > elected_ns.get((rpc["src"], rpc["term"]), math.inf)
-        return "TimeoutNow" if is_from_leader else "RequestVote"
-    if rpc["method"] == "append_entries":
-        return "heartbeat" if rpc["entries"] == 0 else "AppendEntries"
-    return str(rpc["method"])
+def _marker(fate: str) -> dict[str, Any]:
+    return {"marker": UNDELIVERED[fate], "markersize": 6.5, "markeredgewidth": 1.5, "markerfacecolor": "white"}
 
 
 def _mark_faults(axes: Axes, run: Run, window: Window) -> str:
@@ -295,10 +286,14 @@ def _mark_faults(axes: Axes, run: Run, window: Window) -> str:
 # -- the texts around it -----------------------------------------------------------------------------------------------
 
 
-def _caption(run: Run, window: Window) -> Iterator[str]:
-    yield "An arrow leads from an RPC's sending to the time when the sender had the answer: arrivals are not recorded."
-    yield "A cross is at the sending time of an RPC whose request or reply was dropped."
-    yield "RPCs still open at the run's end, and a killed sender's last RPCs, are missing."
+def _caption(run: Run, window: Window, messages: pd.DataFrame) -> Iterator[str]:
+    yield "An arrow leads from a message's departure to its arrival. A reply is paler than its request."
+    if messages["is_estimated"].any():
+        yield "Dashed: a time is estimated, because only the caller has recorded the RPC."
+    if messages.loc[messages["fate"] == "dropped", "is_estimated"].any():
+        yield "A cross then stands for a dropped request or a dropped reply."
+    if not run.meta.get("simulated"):
+        yield "A killed sender's last RPCs are missing."
     if bound_ns := max(clock_bound(run, frame) for frame in ("rpcs", "events", "faults")):
         yield f"Each machine's clock may be off by up to {duration(bound_ns / 1e6)}."
     else:

@@ -24,9 +24,11 @@ from raft_actors.analysis.answers import (
     stopped_members,
     was_anything_lost,
     was_anything_slow,
+    was_raft_safe,
 )
 from raft_actors.analysis.arguments import require_run
 from raft_actors.analysis.checker.by_version import OrderVerdict
+from raft_actors.analysis.checker.raft import RaftVerdict, check_raft
 from raft_actors.analysis.checker.search import Judgement, Verdict
 from raft_actors.analysis.checker.verdict import RunVerdict
 from raft_actors.analysis.frames import detail, is_of_actors
@@ -154,7 +156,7 @@ TONES: Final[dict[str, Literal["good", "bad", "open"]]] = {
 @checked()
 @without_pyplot()
 def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
-    """Writes a run's report as one HTML page.
+    """Writes a run's report as one HTML page, with the result of `check_raft` too.
 
     Args:
         run: A run, from `load_run`.
@@ -169,6 +171,9 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
     if not isinstance(verdict, RunVerdict):
         raise WrongArgumentType("pass the run's verdict, as `analysis.check_run(run)` returns it")
     lost, experiment = was_anything_lost(run, verdict), list(_experiment(run))
+    of_raft = check_raft(run)
+    safety = was_raft_safe(of_raft)
+    lost += [finding for finding in safety if finding not in lost]  # both checks may name the same gap
     timeline = picture("", overview(run), alt="What happened")
     # A program of durable actors has not made the store's operations itself, so its calls come first.
     breakdown, slowest = _causes(run)
@@ -176,11 +181,13 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
     actors = [*_durable_actors(run), *_collections(run)]
     parts = [
         *map(command, _commands(run)),
+        *map(headline, safety[:1] if of_raft.violations else []),
         *map(headline, stopped_members(run)),
         *map(headline, overloaded_machines(run)),
         *([*map(headline, outcome_of_chaos(run, verdict)), timeline] if _is_chaos(run) else []),
         *([headline(lost[0]), experiment[0], breakdown, *experiment[1:]] if experiment else []),
         answers({"Was anything lost?": lost, "Was anything slow?": was_anything_slow(run)}),
+        *_raft_violations(of_raft),
         *_violations(verdict),
         *([*actors, *causes] if is_of_actors(run).all() else [*causes, *actors]),
         *_store(run, "" if _is_chaos(run) else timeline),
@@ -255,6 +262,12 @@ def _by_fault(run: Run, title: str) -> str:
     by_fault = summary(run, "fault")
     columns = ["fault", "count", "failed_share", "rate", *QUANTILES, *BOUNDS, *WARNING]
     return table(title, by_fault[columns], BY_FAULT_NOTE)
+
+
+def _raft_violations(verdict: RaftVerdict) -> Iterator[str]:
+    if verdict.violations:
+        yield "<h2>Violations of Raft's safety properties</h2>"
+        yield table("", pd.DataFrame({"violation": map(str, verdict.violations)}))
 
 
 def _violations(verdict: RunVerdict) -> Iterator[str]:

@@ -29,6 +29,8 @@ second at most."""
 def elections(events: Run | pd.DataFrame, *, clock_bound_ns: int = 0) -> pd.DataFrame:
     """Returns one row for each term that had a candidate, in order (Raft section 5.2).
 
+    A term with several leaders, which only an unsafe rule or a bug can cause, has a row for each of them.
+
     Before a member begins a term, it asks whether it could win (a *pre-vote*, dissertation section 9.6). A pre-vote is
     no election: a member that is cut off from the leader asks again and again, and no term begins.
 
@@ -57,20 +59,23 @@ def elections(events: Run | pd.DataFrame, *, clock_bound_ns: int = 0) -> pd.Data
     roles["began"] = of_member["t_event"].shift(fill_value=0).where(has_pre_vote, roles["t_event"])
     roles["has_failed"] = of_member["role"].shift(-1) != "candidate"
     candidacies, pre_votes = roles[roles["role"] == "candidate"], roles[roles["role"] == "pre_candidate"]
-    wins = roles[roles["role"] == "leader"].drop_duplicates(per_term)
-    won = candidacies.merge(wins[[*per_term, "member"]]).groupby(per_term)
-    wins, stood = wins.set_index(per_term), candidacies.groupby(per_term)
+    per_winner = [*per_term, "member"]
+    wins = roles[roles["role"] == "leader"].drop_duplicates(per_winner)
+    wins = wins[[*per_winner, "t_event"]].join(candidacies.groupby(per_winner)["began"].min(), on=per_winner)
+    stood = candidacies.groupby(per_term)
     table = pd.DataFrame({"t_start": stood["began"].min(), "candidates": stood["member"].nunique()})
-    table["t_start"] = won["began"].min().astype("Int64").reindex(table.index).fillna(table["t_start"])
-    table["leader"] = wins["member"].reindex(table.index)
-    campaign_ms = ((wins["t_event"].reindex(table.index) - table["t_start"]) / 1e6).astype("float64")
-    table["campaign_ms"] = campaign_ms.where(campaign_ms >= 2 * clock_bound_ns / 1e6)
     asked = pre_votes.assign(term=pre_votes["term"] + 1).groupby(per_term)  # it asks for the next term
     table["pre_candidates"] = asked["member"].nunique().reindex(table.index, fill_value=0)
     failed = pre_votes.groupby(per_term)["has_failed"].sum()
     table["failed_pre_votes"] = failed.reindex(table.index, fill_value=0)
+    table = table.reset_index().merge(wins.astype({"began": "Int64", "t_event": "Int64"}), how="left", on=per_term)
+    table["t_start"] = table.pop("began").fillna(table["t_start"])
+    campaign_ms = ((table.pop("t_event") - table["t_start"]) / 1e6).astype("float64")
+    table.insert(4, "leader", table.pop("member"))
+    table.insert(5, "campaign_ms", campaign_ms.where(campaign_ms >= 2 * clock_bound_ns / 1e6))
     names = roles.drop_duplicates("run_number").set_index("run_number")[_run_names(events)]
-    table = names.join(table.reset_index("term"), how="inner").sort_values([*names, "term"], ignore_index=True)
+    table = names.join(table.set_index("run_number"), how="inner")
+    table = table.sort_values([*names, "term", "t_start"], ignore_index=True)
     return table.astype(dict.fromkeys(("term", "t_start", "failed_pre_votes"), "int64"))
 
 
@@ -116,7 +121,7 @@ def _run_names(frame: pd.DataFrame) -> list[str]:
 
 @checked()
 def rpc_latency(rpcs: Run | pd.DataFrame, by: str | Sequence[str] = ("method", "src", "dst")) -> pd.DataFrame:
-    """Returns the number, outcomes and latency of the RPCs: one row for each value of the columns `by`.
+    """Returns the number, outcomes and latency of the RPCs that ended: one row for each value of the columns `by`.
 
     Columns: `count`, `ok`, `late`, `dropped`, `unavailable`: calls; `bytes`: the total size of their requests;
     `p50_ms` ... `max_ms`: latency quantiles of the answered calls (`ok` and `late`), NaN with too few calls. A call
@@ -133,6 +138,7 @@ def rpc_latency(rpcs: Run | pd.DataFrame, by: str | Sequence[str] = ("method", "
     """
     rpcs = with_parameters(frame_of(rpcs, "rpcs", "outcome", "bytes", "latency_ms"), by)
     by = columns_of(rpcs, by, "rpcs")
+    rpcs = rpcs[rpcs["outcome"] != "open"]
     outcomes = {outcome: rpcs["outcome"] == outcome for outcome in ("ok", "late", "dropped", "unavailable")}
     groups = rpcs[[*by, "bytes"]].assign(**outcomes).groupby(by, dropna=False, sort=True)
     table = groups[[*outcomes, "bytes"]].sum()

@@ -6,6 +6,9 @@ these rows, `analysis.explain` divides the put's latency, and `analysis.plot_log
 
 Changes alone do not say what a log holds: a recording may begin late or lose its oldest rows, and a crash forgets the
 unsynced entries. So a member also *lists* its log, at its start and then periodically.
+
+`analysis.check_raft` must be able to judge each row without its neighbours, which may be lost. So a row names its
+cluster and the term that its member leads, and a new leader lists its log.
 """
 
 from __future__ import annotations
@@ -35,6 +38,8 @@ class LogRecords:
         self._recorder = recorder
         self._now_ns = self._list_due_ns = 0
         self._sent_ns: OrderedDict[RpcId, int] = OrderedDict()
+        self._cluster = state.cluster_id.hex()[:8]
+        self._was_leading = False
         self._before = 0, 0, 0, 0
         """The log's base, last index, durable index and commit index before the step."""
 
@@ -45,7 +50,8 @@ class LogRecords:
             return False
         state, previous_ns, self._now_ns = self._state, self._now_ns, self._recorder.now_ns()
         if not previous_ns <= self._now_ns < self._list_due_ns:  # the time goes back when another run begins
-            self._list()
+            self._list_periodically()
+        self._was_leading = state.leading is not None
         self._before = state.log.base.index, state.log.last.index, state.durable_index, state.commit_index
         return True
 
@@ -59,7 +65,7 @@ class LogRecords:
                 if len(self._sent_ns) > CALLS_MAX:
                     self._sent_ns.popitem(last=False)
             elif isinstance(effect, effects.StateReplaced):
-                self._list()
+                self._list_periodically()
                 return
             elif isinstance(effect, effects.Persist) and isinstance(cut := effect.records[0], effects.Truncate):
                 self._record("truncated", cut.from_index, last)
@@ -72,6 +78,8 @@ class LogRecords:
             self._record_by_term("committed", committed, state.commit_index, **self._decision(event, sent_ns))
         if state.log.base.index > base:
             self._record("compacted", base + 1, state.log.base.index)
+        if state.leading is not None and not self._was_leading:
+            self._list()
 
     def _decision(self, event: events.Event, sent_ns: int | None) -> Row:
         """Returns the columns that say whose disk has completed the majority."""
@@ -79,9 +87,13 @@ class LogRecords:
             return {"decided_by": event.envelope.sender, "call_us": (self._now_ns - sent_ns) // 1000}
         return {"decided_by": self._state.member_id} if isinstance(event, events.Durable) else {}
 
+    def _list_periodically(self) -> None:
+        """Lists the log, and begins the interval until the next listing."""
+        self._list_due_ns = self._now_ns + LIST_INTERVAL_NS
+        self._list()
+
     def _list(self) -> None:
         state, log = self._state, self._state.log
-        self._list_due_ns = self._now_ns + LIST_INTERVAL_NS
         indexes = {"synced_index": state.durable_index, "commit_index": state.commit_index}
         self._record("listed", log.base.index + 1, log.last.index, **indexes)
         left_out = log.last_at_or_before(log.last.index, Term(log.last.term - LISTED_TERMS_MAX))
@@ -98,5 +110,15 @@ class LogRecords:
             after = until
 
     def _record(self, kind: str, first: int, last: int, **columns: int) -> None:
-        row = {"time": self._now_ns, "member": self._state.member_id, "kind": kind, **columns}
-        self._recorder.record("logs", row | {"first_index": first, "last_index": last})
+        state = self._state
+        row = {
+            "time": self._now_ns,
+            "member": state.member_id,
+            "kind": kind,
+            "first_index": first,
+            "last_index": last,
+            "leader_term": None if state.leading is None else state.current_term,
+            "cluster": self._cluster,
+            **columns,
+        }
+        self._recorder.record("logs", row)

@@ -13,6 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from itertools import chain
 from struct import Struct
+from struct import error as StructError
 from typing import Any, Final
 
 from raft_actors.core.entries import Genesis, SnapshotMeta
@@ -60,7 +61,15 @@ from raft_actors.protocol.entries import (
 _ENVELOPE: Final = Struct("<2sBB16sI16sQI")  # head, cluster id, sender, directory id, start count, addressee
 _KIND_AT: Final = 3
 """The offset of the kind in a head."""
-_TERM: Final = Struct("<Q")  # the first field of every message
+_REQUEST_START: Final = Struct("<QQQ")  # every request begins with its term, and an entry's term and index
+_REPLY_START: Final = Struct("<QB")  # the replies to PreVote, RequestVote and TimeoutNow begin with a term and a yes
+_REQUEST_NAMES: Final[dict[int, str]] = {
+    MessageKind.PRE_VOTE: "PreVote",
+    MessageKind.REQUEST_VOTE: "RequestVote",
+    MessageKind.TIMEOUT_NOW: "TimeoutNow",
+    MessageKind.APPEND_ENTRIES: "AppendEntries",
+    MessageKind.INSTALL_SNAPSHOT: "InstallSnapshot",
+}
 _NOTICE_FORM: Final = Struct("<2sBB16sI16sQ")  # head, cluster id, member id, directory id, start count
 _JOIN_FORM: Final = Struct("<2sBB16s")  # head, directory id; a genesis follows
 _PRE_VOTE_FORM: Final = Struct("<QQQQ")  # term, last term, last index, campaign
@@ -141,13 +150,32 @@ def encode_envelope(envelope: Envelope) -> bytes:
     return encoded
 
 
-def headline(data: bytes) -> tuple[int | None, int | None]:
-    """Returns an encoded envelope's term and entry count without decoding the rest, for a recorded run. The count is
-    None except for AppendEntries."""
-    term: int = _TERM.unpack_from(data, _ENVELOPE.size)[0]
-    if data[_KIND_AT] != MessageKind.APPEND_ENTRIES:
-        return term, None
-    return term, _APPEND_FORM.unpack_from(data, _ENVELOPE.size)[-1]
+def request_columns(data: bytes) -> dict[str, int | str]:
+    """Returns the fields that a run records of an envelope that this process has encoded, by their columns in the frame
+    `rpcs`. It decodes no entries."""
+    kind, at = data[_KIND_AT], _ENVELOPE.size
+    term, log_term, log_index = _REQUEST_START.unpack_from(data, at)
+    columns = {"message": _REQUEST_NAMES[kind], "term": term, "log_term": log_term, "log_index": log_index}
+    if kind == MessageKind.APPEND_ENTRIES:
+        _, _, _, columns["leader_commit"], _, _, _, columns["entries"] = _APPEND_FORM.unpack_from(data, at)
+    return columns
+
+
+def reply_columns(data: bytes) -> dict[str, int]:
+    """Like `request_columns`, for another peer's reply. Returns no columns if it is cut off."""
+    at = _ENVELOPE.size
+    try:
+        if data[_KIND_AT] == MessageKind.APPEND_ENTRIES_REPLY:
+            term, success, _, _, match_index, *_ = _APPEND_REPLY_FORM.unpack_from(data, at)
+            columns = {"reply_term": term, "accepted": bool(success)}
+            return columns | {"match_index": match_index} if success else columns
+        if data[_KIND_AT] == MessageKind.INSTALL_SNAPSHOT_REPLY:
+            term, _, match_index, _ = _INSTALL_REPLY_FORM.unpack_from(data, at)
+            return {"reply_term": term, "match_index": match_index}
+        term, accepted = _REPLY_START.unpack_from(data, at)
+    except IndexError, StructError:
+        return {}
+    return {"reply_term": term, "accepted": bool(accepted)}
 
 
 def decode_envelope(data: bytes) -> Envelope:

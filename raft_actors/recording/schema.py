@@ -21,7 +21,7 @@ from typing import Any, Final, TypeAlias
 
 Row: TypeAlias = dict[str, Any]
 
-RUN_FORMAT: Final = 17
+RUN_FORMAT: Final = 18
 """Format of a run directory. Any change to a column raises it."""
 RUN_FORMAT_MIN: Final = 10
 """The format of release 1.0.0, and the lowest that `analysis` reads."""
@@ -57,6 +57,8 @@ STALLS_SINCE_FORMAT: Final = 14
 PARTS_SINCE_FORMAT: Final = 15
 """The first format with the frame `logs`, and with the columns of `ops` that `analysis.explain` needs."""
 SPANS_SINCE_FORMAT: Final = 17
+MESSAGES_SINCE_FORMAT: Final = 18
+"""The first format with the fields of the members' messages, and with the column `leader_term` of `logs`."""
 ABANDONED: Final = ("ClientClosed", "OperationError")
 """The `error` of an operation whose client was closed, and of one that was cancelled before it was sent."""
 SETUP_CLIENT: Final = "bench-setup"
@@ -154,6 +156,7 @@ _details: Final = partial(Column, kind=ColumnType.DETAILS)
 _number: Final = partial(Column, kind=ColumnType.FLOAT)
 _count: Final = partial(Column, kind=ColumnType.NULLABLE_INT)
 _for_parts: Final = partial(_count, since_format=PARTS_SINCE_FORMAT)
+_for_messages: Final = partial(_count, since_format=MESSAGES_SINCE_FORMAT)
 _flag: Final = partial(Column, kind=ColumnType.FLAG)
 _time: Final = partial(Column, kind=ColumnType.INT, unit="ns", required=True)
 _time_or_null: Final = partial(Column, kind=ColumnType.NULLABLE_INT, unit="ns")
@@ -304,14 +307,35 @@ RPCS: Final = FrameSchema(
             "outcome",
             "late: a member's call was answered after `rpc_deadline_ms`, "
             "or a blocking caller stopped waiting for its first attempt, so that `latency_ms` is a lower bound; "
-            "dropped: lost by an injected fault; unavailable: Ray reported a failure. Other open calls have no row",
+            "dropped: lost by an injected fault; unavailable: Ray reported a failure; open: a member's call had not "
+            "ended when the run or its sender did, and has no `latency_ms`. A client's open call has no row",
             required=True,
-            values=("ok", "late", "dropped", "unavailable"),
+            values=("ok", "late", "dropped", "unavailable", "open"),
         ),
         _count("bytes", "size of the request", "bytes"),
         _count("entries", "log entries that an append_entries carried; 0: a heartbeat", "count"),
         _count("operations", "operations that a client's call carried", "count"),
         _count("term", "term of a member's request"),
+        Column(
+            "message",
+            "Raft's name for a member's request",
+            values=("PreVote", "RequestVote", "TimeoutNow", "AppendEntries", "InstallSnapshot"),
+            since_format=MESSAGES_SINCE_FORMAT,
+        ),
+        _for_messages(
+            "log_index", "the sender's last entry; of AppendEntries the previous one; of InstallSnapshot the last in it"
+        ),
+        _for_messages("log_term", "the term of that entry"),
+        _for_messages("leader_commit", "the commit index in an AppendEntries"),
+        _for_messages("t_arrived", "when a member's request first arrived; only a simulation records it", "ns"),
+        _for_messages("t_replied", "when the reply was sent, even if it was then dropped; likewise", "ns"),
+        _for_messages("reply_term", "term of the reply"),
+        _flag(
+            "accepted",
+            "whether the reply grants the vote, reports success, or says that its sender campaigns",
+            since_format=MESSAGES_SINCE_FORMAT,
+        ),
+        _for_messages("match_index", "the last entry that the reply acknowledges"),
     ),
 )
 
@@ -371,7 +395,7 @@ LOGS: Final = FrameSchema(
         Column(
             "kind",
             "truncated: dropped for a leader's entries; compacted: dropped for a snapshot; listed: the whole log, "
-            "whose terms follow as held",
+            "whose terms follow as held. A member lists its log at its start, at its election, and every 10 s",
             required=True,
             values=("appended", "synced", "committed", "truncated", "compacted", "listed", "held"),
         ),
@@ -382,6 +406,12 @@ LOGS: Final = FrameSchema(
         _count("call_us", "if that is a follower, how long the leader's call to it took", "µs"),
         _count("synced_index", "of a listed log, the last entry that is on disk"),
         _count("commit_index", "of a listed log, the last entry that is known to be committed"),
+        _for_messages("leader_term", "the term that the member leads after the change; null if it does not lead"),
+        Column(
+            "cluster",
+            "the first 8 hexadecimal digits of the cluster's id, which a restore or a recovery changes",
+            since_format=MESSAGES_SINCE_FORMAT,
+        ),
     ),
 )
 

@@ -52,12 +52,24 @@ class SimulatedNetwork:
         dst = call.callee.member_id
         call.observed = ObservedCall(self._world.observer.call_began(call.src, dst, call.method, content, 0))
         message = Message(call.src, dst, call.method, Part.REQUEST)
-        arrive, lost = partial(call.callee.arrives, call), partial(self.lose, call)
+        arrive, lost = partial(self._request_arrives, call), partial(self.lose, call)
         call.observed.copies = self.send(message, content, self._link_ms, None, arrive, lost)
 
+    def _request_arrives(self, call: PeerCall, content: Any) -> None:
+        call.observed.record.arrived(1000 * self._timeline.now_us)
+        call.callee.arrives(call, content)
+
     def reply(self, call: PeerCall, content: Any) -> None:
+        sent_ns = 1000 * self._timeline.now_us
+        call.observed.record.replied(sent_ns, content)
         message = Message(call.callee.member_id, call.src, call.method, Part.REPLY)
-        self.send(message, content, self._link_ms, call.caller, partial(call.end, "ok"), partial(self.lose, call))
+        arrive = partial(self._reply_arrives, call, sent_ns)
+        self.send(message, content, self._link_ms, call.caller, arrive, partial(self.lose, call))
+
+    def _reply_arrives(self, call: PeerCall, sent_ns: int, content: Any) -> None:
+        if call.observed.copies > 1:  # each copy gets a reply, and the run keeps the one that ends the call
+            call.observed.record.replied(sent_ns, content)
+        call.end("ok", content)
 
     def fail(self, call: PeerCall, *, is_callee_dead: bool = False) -> None:
         range_ms = self._world.durations.dead_call_ms if is_callee_dead else self._link_ms
@@ -68,6 +80,7 @@ class SimulatedNetwork:
         observed = ObservedCall(self._world.observer.call_began(src, callee.member_id, method, content, 0))
 
         def arrive(content: Any) -> None:
+            observed.record.arrived(1000 * self._timeline.now_us)
             observed.ended("ok" if callee.notified(method, content) else "unavailable")
 
         message = Message(src, callee.member_id, method, Part.REQUEST)

@@ -11,7 +11,7 @@ from raft_actors.core.messages import Envelope
 from raft_actors.core.types import LogIndex, MemberId, RequestId, RpcId
 from raft_actors.peer.snapshots.files import FileOrder, FileOrderResult
 from raft_actors.protocol.application_messages import ReadAnswer
-from raft_actors.recording.calls import CallEnded
+from raft_actors.recording.calls import UNRECORDED, CallRecord
 from raft_actors.recording.recorder import Recorder
 from raft_actors.storage.interface import Recovered
 
@@ -32,22 +32,18 @@ class SnapshotStep(Enum):
     RESTORING = "its application read a slice"
 
 
-def ignore_outcome(outcome: str, in_ms: float = 0) -> None:
-    """The `CallEnded` of a call that is not observed."""
-
-
 class ObservedCall:
     """Reports a call's outcome once: when the call ends, or as soon as no answer can arrive any more."""
 
-    def __init__(self, report: CallEnded = ignore_outcome) -> None:
-        self._report = report
+    def __init__(self, record: CallRecord = UNRECORDED) -> None:
+        self.record = record
         self.copies = 1
         """How often the request arrives. Each copy gets its own reply, so one lost reply does not decide the call."""
         self._failures_us: list[int] = []
 
     def ended(self, outcome: str, in_ms: float = 0) -> None:
-        report, self._report = self._report, ignore_outcome
-        report(outcome, in_ms)
+        record, self.record = self.record, UNRECORDED
+        record(outcome, in_ms)
 
     def lost(self, now_us: int, delay_us: int) -> None:
         """Notes that the request or a reply is lost, which the caller finds out after `delay_us`."""
@@ -83,9 +79,9 @@ class Observer:
 
     # -- calls --------------------------------------------------------------------------------------------------------
 
-    def call_began(self, src: int | str, dst: MemberId, method: str, data: bytes, operations: int) -> CallEnded:
-        """A peer or a client calls a member. The returned function is called once, unless the caller dies first."""
-        return ignore_outcome
+    def call_began(self, src: int | str, dst: MemberId, method: str, data: bytes, operations: int) -> CallRecord:
+        """A peer or a client calls a member. The result gets one outcome, unless the caller dies first."""
+        return UNRECORDED
 
     def rpc_sent(self, member: MemberId, rpc_id: RpcId, envelope: Envelope) -> None:
         """A peer sends a Raft request."""

@@ -9,6 +9,7 @@ The run's plots and reports name the seed. It differs from a run on Ray in these
 - It begins at a fixed date, before the first election. Rows of one virtual instant are a nanosecond apart.
 - `cpu_percent`, `rss_bytes` and `longest_stall_ms` are null, and `calls` and `commits` are empty. Only servers report
   stalls, and applying takes no time.
+- A member's RPC has the times at which its request arrived and its reply was sent.
 - The RPCs `hello` and `report_hashes` get no answer, so their latency ends when they arrive.
 - A killed member loses no rows. A fault that is in force at the end has no `t_end`.
 """
@@ -29,16 +30,14 @@ from raft_actors.client.spans import record_unfinished
 from raft_actors.cluster.recording.record_dir import make_record_dir, unwritable, warn_of_foreign_owner
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RunError
-from raft_actors.peer.environment import METHODS
 from raft_actors.peer.status import PeerState, status_of_engine
-from raft_actors.protocol.peer_messages import headline
-from raft_actors.recording.calls import CallEnded, CallRecords
+from raft_actors.recording.calls import UNRECORDED, CallRecord, CallRecords
 from raft_actors.recording.fingerprints import Fingerprinter
 from raft_actors.recording.member_rows import SAMPLE_INTERVAL_S, Samples, event_rows
 from raft_actors.recording.recorder import Recorder, RowBuffer
 from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunFiles, new_run_directory
-from raft_actors.simulation.observer import Observer, ProcessKind, ignore_outcome
+from raft_actors.simulation.observer import Observer, ProcessKind
 from raft_actors.simulation.tasks.process import TaskProcess
 from raft_actors.simulation.threads import this_thread
 from raft_actors.simulation.timeline import BEGAN_US, SECOND_US
@@ -51,7 +50,6 @@ BATCH_ROWS_MAX: Final = 10_000
 """The most rows that are kept in memory."""
 LIMIT_BYTES_PER_ROW: Final = 4096
 """A small size limit needs smaller batches, because a batch that exceeds the limit is dropped."""
-_RAFT_METHODS: Final = frozenset(METHODS.values())
 
 
 class SimulationRecorder(Observer):
@@ -82,6 +80,7 @@ class SimulationRecorder(Observer):
         self._fingerprinter = Fingerprinter.repeatable()
         self._buffer = RowBuffer(sys.maxsize)
         self._samples = Samples()
+        self._member_calls: dict[int, CallRecords] = {}
         self.clients: dict[str, None] = {}
         """The labels of the clients, in their order. The first write of a start is no client's, and has no row."""
         self.on_client_call: Callable[[str, str, bytes], object] = lambda label, method, data: None
@@ -144,15 +143,15 @@ class SimulationRecorder(Observer):
         for row in event_rows(self.now_ns(), member, kind, dict(details)):
             self.record("events", row)
 
-    def call_began(self, src: int | str, dst: MemberId, method: str, data: bytes, operations: int) -> CallEnded:
+    def call_began(self, src: int | str, dst: MemberId, method: str, data: bytes, operations: int) -> CallRecord:
         if src in self.clients:
             self.on_client_call(str(src), method, data)
             return CallRecords(src, self).begin(dst, method, len(data), operations=operations)
         if isinstance(src, str):
-            return ignore_outcome
-        term, entries = headline(data) if method in _RAFT_METHODS else (None, None)
-        records = CallRecords(src, self, self._world.config.rpc_deadline_ms)
-        return records.begin(dst, method, len(data), term=term, entries=entries)
+            return UNRECORDED
+        if src not in self._member_calls:
+            self._member_calls[src] = CallRecords(src, self, self._world.config.rpc_deadline_ms)
+        return self._member_calls[src].begin_to_peer(dst, method, data)
 
     def _sample(self) -> None:
         self._timeline.after(round(SAMPLE_INTERVAL_S * SECOND_US), None, self._sample)
@@ -198,8 +197,10 @@ class SimulationRecorder(Observer):
         return run
 
     def _record_open(self, faults: Iterable[Row]) -> None:
-        """A fault or a span may get several rows, of which `load_run` keeps the newest."""
+        """A fault, a span or an RPC may get several rows, of which `load_run` keeps the newest."""
         record_unfinished(self)
+        for calls in self._member_calls.values():
+            calls.record_open()
         for row in faults:
             self.record("faults", row)
 

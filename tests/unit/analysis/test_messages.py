@@ -59,7 +59,7 @@ def election(*more_rpcs: Row, members: int = 3, faults: list[Row] | None = None)
         rpc(3.001, 1, 2, **PRE_VOTE),
         rpc(3.011, 1, 2, **VOTE),
         rpc(3.011, 1, 0, "dropped", latency_ms=2000, **VOTE),
-        rpc(3.021, 1, 2, entries=0),
+        rpc(3.021, 1, 2, entries=0, term=2),
         rpc(3.022, "c0", 1, method="submit"),
         rpc(3.03, 1, 2, entries=1),
     ]
@@ -70,11 +70,12 @@ def election(*more_rpcs: Row, members: int = 3, faults: list[Row] | None = None)
 def arrows(axes: Axes) -> list[tuple[object, float, int, float, int]]:
     """Returns each arrow's kind, and the seconds and the lane of its tail and of its head."""
     ends = [(each.get_label(), *vars(each)["_posA_posB"]) for each in axes.patches if isinstance(each, FancyArrowPatch)]
-    return [(kind, tail[0], round(tail[1]), round(head[0], 6), round(head[1])) for kind, tail, head in ends]
+    return [(kind, round(tail[0], 6), round(tail[1]), round(head[0], 6), round(head[1])) for kind, tail, head in ends]
 
 
 def marks(axes: Any, marker: str) -> list[tuple[float, int]]:
-    return [(line.get_xdata()[1], round(line.get_ydata()[1])) for line in axes.lines if line.get_marker() == marker]
+    """Returns the seconds at which each line with this marker begins, and the lane that is nearest to its end."""
+    return [(line.get_xdata()[0], round(line.get_ydata()[-1])) for line in axes.lines if line.get_marker() == marker]
 
 
 def words(axes: Axes) -> str:
@@ -84,11 +85,16 @@ def words(axes: Axes) -> str:
 def test_the_default_is_the_first_election_after_a_fault() -> None:
     axes = plot_messages(election())
     assert arrows(axes) == [
-        ("PreVote", 3.001, 1, 3.006, 2),
-        ("RequestVote", 3.011, 1, 3.016, 2),
-        ("heartbeat", 3.021, 1, 3.026, 2),
-        ("AppendEntries", 3.03, 1, 3.035, 2),
+        ("PreVote", 3.001, 1, 3.0035, 2),
+        ("PreVote reply", 3.0035, 2, 3.006, 1),
+        ("RequestVote", 3.011, 1, 3.013, 2),  # no later than member 2 enters the term
+        ("RequestVote reply", 3.0135, 2, 3.016, 1),
+        ("heartbeat", 3.021, 1, 3.023, 2),  # no later than it follows member 1
+        ("heartbeat reply", 3.0235, 2, 3.026, 1),
+        ("AppendEntries", 3.03, 1, 3.0325, 2),
+        ("AppendEntries reply", 3.0325, 2, 3.035, 1),
     ]
+    assert all(each.get_linestyle() != "-" for each in axes.patches if isinstance(each, FancyArrowPatch))
     assert marks(axes, "x") == [(3.011, 0)]
     in_lane_2 = [text.get_text() for text in axes.texts if text.get_position()[1] == 2]
     assert in_lane_2 == ["follower, term 1", "follower, term 2"]
@@ -101,7 +107,10 @@ class TestRpcs:
     def test_a_late_answer_gets_an_arrow(self) -> None:
         run = election(rpc(5, 1, 2, latency_ms=1500))
         late = replace(run, rpcs=run.rpcs.assign(outcome="late"))
-        assert arrows(plot_messages(late, 4, 7)) == [("AppendEntries", 5, 1, 6.5, 2)]
+        assert arrows(plot_messages(late, 4, 7)) == [
+            ("AppendEntries", 5, 1, 5.001, 2),
+            ("AppendEntries reply", 6.499, 2, 6.5, 1),
+        ]
 
     def test_an_unavailable_receiver_gets_a_circle(self) -> None:
         axes = plot_messages(election(rpc(5, 1, 4, "unavailable"), members=5), 4, 7)
@@ -114,7 +123,7 @@ class TestRpcs:
     @pytest.mark.parametrize("count", [200, 201])
     def test_no_rpc_is_left_out_silently(self, count: int) -> None:
         axes = plot_messages(election(*(rpc(5 + at / 1000, 1, 2) for at in range(count))), 5)
-        assert len(arrows(axes)) == 200
+        assert len(arrows(axes)) == 2 * 200
         assert ("only 200 of" in words(axes)) == ("RPCs left out" in legend_of(axes)) == (count > 200)
 
 
@@ -141,7 +150,7 @@ class TestWindow:
         run = election(rpc(8, 1, 2))
         run.meta["trimmed"] = {"rpcs": {"rows": 7, "until_ns": 4 * S}}
         run = replace(run, rpcs=run.rpcs.tail(1))
-        assert len(arrows(plot_messages(run))) == 1
+        assert len(arrows(plot_messages(run))) == 2
         assert "deleted the rows of rpcs until 4.0 s" in words(plot_messages(run, 3))
 
     @pytest.mark.parametrize("events", [[], [event(3, 0, "role", role="leader", term=2)]], ids=["empty", "one member"])
@@ -159,7 +168,7 @@ class TestCaption:
         run.meta["clock_bounds_ns"] = {"rpcs": 3 * MS, "events": 2 * MS}
         axes = plot_messages(run, ax=figure.subplots())
         figure.draw_without_rendering()
-        assert "arrivals are not recorded" in words(axes)
+        assert "a time is estimated" in words(axes)
         assert "off by up to 3 ms" in words(axes)
         assert all(
             figure.bbox.contains(*corner) for text in axes.texts for corner in text.get_window_extent().corners()
@@ -181,6 +190,6 @@ class TestCaption:
         for run in (election(faults=[fault(5)]), busy):
             analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
         (axes,) = shown  # the first run has no election after its fault
-        assert [kind for kind, *_ in arrows(axes)] == ["PreVote", "RequestVote"]
+        assert [kind for kind, *_ in arrows(axes)] == ["PreVote", "PreVote reply", "RequestVote", "RequestVote reply"]
         assert "only 200 of 1,005 RPCs" in words(axes)
-        assert "arrivals are not recorded" in words(axes)
+        assert "a time is estimated" in words(axes)

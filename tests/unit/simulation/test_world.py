@@ -16,7 +16,7 @@ from raft_actors.faults.model.rules import SlowDisk
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
 from raft_actors.protocol.rejections import MachineStopped
-from raft_actors.recording.calls import CallEnded
+from raft_actors.recording.calls import CallRecord
 from raft_actors.server.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.simulation.durations import Durations
 from raft_actors.simulation.member.member import SimulatedMember
@@ -59,8 +59,14 @@ class Outcomes(CheckingObserver):
         super().__init__(Checks())
         self.calls: list[tuple[int | str, int, str, str]] = []
 
-    def call_began(self, src: int | str, dst: MemberId, method: str, data: bytes, operations: int) -> CallEnded:
-        return lambda outcome, in_ms=0: self.calls.append((src, dst, method, outcome))
+    def call_began(self, src: int | str, dst: MemberId, method: str, data: bytes, operations: int) -> CallRecord:
+        calls = self.calls
+
+        class Kept(CallRecord):
+            def __call__(self, outcome: str, in_ms: float = 0, /) -> None:
+                calls.append((src, dst, method, outcome))
+
+        return Kept()
 
 
 class Store:
