@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raft_actors.client.limits import ClientLimits
-from raft_actors.client.operation import OperationKind, ServerCall
+from raft_actors.client.operation import LossEvidence, OperationKind, ServerCall
 from raft_actors.client.pending_operations import PendingOperations
 from raft_actors.client.route import REPEAT_MARGIN_MS, Route, ServerPace, SpareRepeats, TimeoutEstimator
 from raft_actors.client.timing import Searches
@@ -61,7 +61,7 @@ class LeaderSearch:
             for call in self._calls.values()
             if call.member_id == self._route.leader
             and call.kind not in (OperationKind.CONTACT, OperationKind.STALE, OperationKind.FLUSH)  # a flush is held
-            and not (call.is_overtaken or call.has_timed_out)
+            and call.can_time_out
         )
         return min(times, default=None)
 
@@ -74,7 +74,7 @@ class LeaderSearch:
             self._route.does_not_lead(old)
             for call in self._calls.values():
                 if call.member_id == old:
-                    call.patient_until_ms = min(call.patient_until_ms, now_ms)
+                    call.time_out_by(now_ms)
         self._route.note_leader(member_id)
 
     def toggle(self, now_ns: int) -> None:
@@ -103,7 +103,7 @@ class LeaderSearch:
         if not backoff.until_ms:  # a success has reset it
             self._began_ms = now_ms
         awaited = {
-            call.member_id for call in self._calls.values() if call.kind is OperationKind.CONTACT and not call.silent
+            call.member_id for call in self._calls.values() if call.kind is OperationKind.CONTACT and call.is_awaited
         }
         members = [
             member_id
@@ -148,11 +148,14 @@ class LeaderSearch:
         pace = self._paces[answered.member_id]
         is_prompt = now_ms < answered.late_from_ms + REPEAT_MARGIN_MS
         for lookup in [call for call in self._calls.values() if call.kind is OperationKind.CONTACT]:
-            if lookup.member_id != answered.member_id:
+            if lookup.member_id == answered.member_id:
+                if lookup.number < answered.number:
+                    overtake(lookup, answered, now_ms)
+            elif lookup.loss is not LossEvidence.COUNTED:
                 its_pace = self._paces[lookup.member_id]
-                lookup.is_likely_lost = is_prompt and (lookup.member_id != hint or pace.is_lossy or its_pace.is_lossy)
-                if lookup.is_likely_lost:  # the group as a whole is quick, so only that server's own pace counts
-                    timeout_ms = max(self._limits.attempt_ms, its_pace.patience_ms)
-                    lookup.patient_until_ms = min(lookup.patient_until_ms, lookup.began_ms + timeout_ms)
-            elif lookup.number < answered.number:
-                overtake(lookup, answered, now_ms)
+                if is_prompt and (lookup.member_id != hint or pace.is_lossy or its_pace.is_lossy):
+                    lookup.loss = LossEvidence.LIKELY
+                    # The group as a whole is quick, so only that server's own pace counts.
+                    lookup.time_out_by(lookup.began_ms + max(self._limits.attempt_ms, its_pace.patience_ms))
+                else:
+                    lookup.loss = LossEvidence.NONE

@@ -497,8 +497,8 @@ class TestAttemptTimeouts:
         began = rig.now_ms
         rig.pass_time(3_000)
         asked = [call for call in rig.calls if call.member_id == 1]
-        assert asked[0].patient_until_ms - began == 400 + 800
-        assert max(call.patient_until_ms - call.began_ms for call in rig.calls) == 1_600
+        assert asked[0].due_ms - began == 400 + 800
+        assert max(call.due_ms - call.began_ms for call in rig.calls) == 1_600
 
     @pytest.mark.long
     def test_a_server_that_answers_nothing_is_asked_once_a_second_and_no_more_than_32_calls_wait_there(self) -> None:

@@ -298,7 +298,7 @@ class TestLookups:
         rig.submit(timeout_ms=60_000)
         rig.pump()
         [lookup] = [call for call in rig.calls if call.member_id == 1]
-        assert lookup.patient_until_ms - lookup.began_ms == rig.limits.attempt_ms
+        assert lookup.due_ms - lookup.began_ms == rig.limits.attempt_ms
 
     @staticmethod
     def cut_off(caller_count: int, *took_ms: int) -> tuple[Rig, int]:
