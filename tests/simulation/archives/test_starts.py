@@ -45,6 +45,15 @@ async def start_under_the_loss(cluster: Cluster, point: str | None = None) -> No
     assert cluster.world.on_call is None, "no node was lost"
 
 
+def test_a_new_store_uses_the_node_that_replaces_one_during_its_start() -> None:
+    async def script(world: World) -> None:
+        cluster = world.clusters[0]
+        lose_nodes_when(cluster, has_traced(world, "start: create"), 0)
+        await start_under_the_loss(cluster)
+
+    World(0).play(script)
+
+
 @pytest.mark.parametrize(("after", "position"), [("create member 0", 0), ("keeper: ask", 0), ("keeper: stage", 2)])
 @pytest.mark.parametrize("goes_back", [False, True])
 def test_a_restore_survives_the_loss_of_a_node(after: str, position: int, goes_back: bool) -> None:
