@@ -20,6 +20,7 @@ The names, by purpose:
 - Durable actors: `call_times`, `attribute_writes`, `actor_crashes`.
 - Correctness: `check_run` returns a `RunVerdict`; `save_timeline` draws a violation; `write_porcupine` exports calls.
 - Raft's safety properties: `check_raft` returns a `RaftVerdict`.
+- Watch it: `Run.replay` returns a `Replay`.
 - Figures and pages: `overview`, `resources`, the `plot_*` functions, `write_report`, `write_comparison`.
 """
 
@@ -77,6 +78,7 @@ if TYPE_CHECKING:
     from raft_actors.analysis.plots.report import write_report as write_report
     from raft_actors.analysis.plots.sweep import plot_sweep as plot_sweep
     from raft_actors.analysis.plots.violation import save_timeline as save_timeline
+    from raft_actors.analysis.replay import Replay as Replay
     from raft_actors.analysis.run import Run as Run
     from raft_actors.analysis.stats.actors import actor_crashes as actor_crashes
     from raft_actors.analysis.stats.actors import attribute_writes as attribute_writes

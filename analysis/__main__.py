@@ -22,11 +22,12 @@ from raft_actors._version import __version__
 from raft_actors.analysis import wording
 from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB
 from raft_actors.analysis.exit_codes import NO, OF_JUDGEMENT, Question, Questions, preserve_exit_code
+from raft_actors.analysis.replay import REPLAY
 from raft_actors.analysis.terminal import echo, escaping_errors, printable, progress_bar
 from raft_actors.common import checks
 from raft_actors.common.checks import TIME_LIMIT
 from raft_actors.common.command_line import LocalPath, Seconds
-from raft_actors.errors import RunError
+from raft_actors.errors import ConfigError, RunError
 from raft_actors.recording.files import replacing
 
 if TYPE_CHECKING:  # pandas is optional: without it, a command must still be able to say that it is missing
@@ -196,6 +197,32 @@ def trace_command(run: Path, start: float | None, end: float | None, output: Pat
         kept = f"the {len(ops):,} of {len(in_window):,} operations around the slowest one"
         echo(f"warning: the trace has only {kept}; choose others with --start and --end", err=True)
     echo(path)
+
+
+@main.command("replay")
+@RUN
+@click.option("--start", type=MOMENT, help="Begin this many seconds after the run began.")
+@click.option("--end", type=MOMENT, help="End this many seconds after the run began.")
+@click.option("--at", type=MOMENT, help="Open the page at this time. [default: the first violation, if there is one]")
+@click.option(
+    "--output",
+    type=LocalPath(path_type=Path, dir_okay=False),
+    help=f"Write the page to this file. [default: RUN/{REPLAY}]",
+)
+@escaping_errors()
+def replay_command(run: Path, start: float | None, end: float | None, at: float | None, output: Path | None) -> None:
+    """Write a page that plays a run.
+
+    RUN is the directory of a recorded run. The page shows the members' roles, messages and logs in motion, and is one
+    file that works offline. Of a long run it has only a part, and says which. The command prints the page's path.
+    """
+    with _rejecting_bad_input():
+        loaded = analysis.load_run(run)
+        try:
+            replay = loaded.replay(output or loaded.path / REPLAY, start_s=start, end_s=end, at_s=at)
+        except ConfigError as error:
+            raise click.UsageError(str(error)) from error
+    echo(replay.path)
 
 
 @main.command("check", cls=Question)

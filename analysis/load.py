@@ -24,6 +24,7 @@ from raft_actors.analysis.frame_builder import FrameBuilder
 from raft_actors.analysis.meta import DAMAGED, find_run, read_meta
 from raft_actors.analysis.overloads import log_overload
 from raft_actors.analysis.parquet import read_parquet, write_parquet
+from raft_actors.analysis.player.page import make_replay
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.run_uid import add_run_uid
 from raft_actors.analysis.stats.faults import add_fault_columns
@@ -127,7 +128,7 @@ def _run_of(directory: Path, meta: dict[str, Any], frames: dict[str, pd.DataFram
             if name in written:  # lower the count of written rows too, or the dropped rows would look lost
                 written[name] -= int(is_outdated.sum())
     meta |= {"complete": complete and not meta.get("trimmed"), "lines_unreadable": unreadable}
-    run = Run(path=directory, meta=meta, _draw=_draw_overview, **frames)
+    run = Run(path=directory, meta=meta, _draw=_draw_overview, _replay=make_replay, **frames)
     add_fault_columns(run)
     return run
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import html
 import json
+import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import wraps
@@ -20,8 +21,10 @@ import pandas as pd
 from raft_actors.analysis.actor_processes import ActorProcess, actor_processes
 from raft_actors.analysis.extra import require_pandas_version
 from raft_actors.analysis.overloads import overloads
+from raft_actors.analysis.replay import Replay
 from raft_actors.analysis.terminal import printable
 from raft_actors.analysis.wording import counted, simulated
+from raft_actors.common.checks import checked, number
 from raft_actors.errors import ConfigError
 from raft_actors.recording.schema import FRAMES
 
@@ -40,6 +43,7 @@ GAPS: Final = {
 ACTORS_NAMED_MAX: Final = 3
 LABELS_NAMED_MAX: Final = 10
 REPR_VALUES_MAX: Final = 6
+MOMENT: Final = number("seconds since the run began, at least 0", lambda s: 0 <= s < math.inf)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
@@ -143,6 +147,8 @@ class Run:
     `simulated`, which is True, and its `seed`."""
     _draw: Callable[[Run], Figure] | None = field(default=None, compare=False)
     """`load_run` passes this in: the figures import this file, so this file cannot import the figures."""
+    _replay: Callable[..., Replay] | None = field(default=None, compare=False)
+    """Passed in like `_draw`."""
     _tables: dict[Any, Any] | None = field(default=None, init=False, compare=False)
     """The results of `cached` functions, in a run from `with_cache`."""
 
@@ -190,6 +196,42 @@ class Run:
         if self._draw is None:
             raise ConfigError("this run was not returned by `analysis.load_run`: call `analysis.overview(run)` instead")
         return self._draw(self)
+
+    @checked(start_s=MOMENT, end_s=MOMENT, at_s=MOMENT)
+    def replay(
+        self,
+        path: str | Path | None = None,
+        *,
+        start_s: float | None = None,
+        end_s: float | None = None,
+        at_s: float | None = None,
+    ) -> Replay:
+        """Makes a page that plays the run: the members' roles, messages and logs, the faults, and the violations that
+        `check_raft` finds. The page is one file that works offline, and a notebook shows the result inline.
+
+        A page holds up to 18,000 rows of the run. Of a longer window it has the part around the time at which it
+        opens, and says so. Times are seconds since the run began, such as a `sim.now_s`.
+
+        Args:
+            path: The HTML file to write, with mode 0600. A file or a link of this name is replaced.
+            start_s: The window's start; by default the run's start.
+            end_s: The window's end; by default the run's end.
+            at_s: The time at which the page opens. By default it is the window's first violation, or else its start.
+                But too long a window without a `start_s` opens at the first fault that an election follows.
+
+        Returns:
+            The page, and the window that it has.
+
+        Raises:
+            ConfigError: A time is negative or not finite, the window is empty, or `at_s` is outside it.
+            OSError: The file cannot be written.
+
+        Example:
+            sim.run.replay("election.html")
+        """
+        if self._replay is None:
+            raise ConfigError("this run was not returned by `analysis.load_run`: load it with that function")
+        return self._replay(self, path, start_s, end_s, at_s)
 
     @property
     def gaps(self) -> list[str]:

@@ -22,6 +22,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version-file: .node-version
       - run: .ci/run
       - if: failure() || cancelled() # a run that times out never prints its background's log
         uses: actions/upload-artifact@v4

@@ -11,12 +11,12 @@ from matplotlib.patches import Patch, Rectangle
 
 from raft_actors.analysis.plots.figures import axes_for
 from raft_actors.analysis.plots.text import literal
-from raft_actors.analysis.run import Run
+from raft_actors.analysis.run import MOMENT, Run
 from raft_actors.analysis.stats.gaps import end_ns
 from raft_actors.analysis.stats.logs import MemberLog, log_at
 from raft_actors.analysis.stats.parts import require_parts
 from raft_actors.analysis.stats.roles import spans_of
-from raft_actors.common.checks import checked, number
+from raft_actors.common.checks import checked
 from raft_actors.errors import ConfigError
 
 INDEXES_MAX: Final = 20
@@ -31,7 +31,7 @@ INSTANT_NS: Final = 999
 """Added to `at_s`, so that the plot includes simultaneous changes, which a simulation records 1 ns apart."""
 
 
-@checked(at_s=number("seconds since the run began, at least 0", lambda s: 0 <= s < math.inf))
+@checked(at_s=MOMENT)
 def plot_logs(run: Run, at_s: float | None = None, *, first_index: int | None = None, ax: Axes | None = None) -> Axes:
     """Plots up to 20 entries of each member's log at one moment. Each entry is a box with its term's number and colour.
 

@@ -48,9 +48,10 @@ from raft_actors.analysis.plots.figures import (
     without_pyplot,
 )
 from raft_actors.analysis.plots.messages import election_after_fault, plot_messages
-from raft_actors.analysis.plots.page import answers, command, headline, picture, table, write_page
+from raft_actors.analysis.plots.page import answers, command, headline, link, picture, table, write_page
 from raft_actors.analysis.plots.sweep import plot_sweep, swept_parameter
 from raft_actors.analysis.plots.violation import timeline_of
+from raft_actors.analysis.replay import REPLAY
 from raft_actors.analysis.run import Run, origin_of, processes_of, with_cache
 from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, call_times, host_deaths
 from raft_actors.analysis.stats.comparison import ONLY_IN, compare
@@ -158,6 +159,8 @@ TONES: Final[dict[str, Literal["good", "bad", "open"]]] = {
 def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
     """Writes a run's report as one HTML page, with the result of `check_raft` too.
 
+    A report in the run's directory links the `replay.html` that is there.
+
     Args:
         run: A run, from `load_run`.
         verdict: The result of `check_run(run)`.
@@ -182,6 +185,7 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
     parts = [
         *map(command, _commands(run)),
         *map(headline, safety[:1] if of_raft.violations else []),
+        _link_to_replay(run, Path(path)),
         *map(headline, stopped_members(run)),
         *map(headline, overloaded_machines(run)),
         *([*map(headline, outcome_of_chaos(run, verdict)), timeline] if _is_chaos(run) else []),
@@ -195,6 +199,11 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
         table("", pd.DataFrame(sorted(_flattened(_readable(run.meta))), columns=["what", "value"])),
     ]
     write_page(path, str(run.meta.get("name", run.path.name)), _contents(run), parts)
+
+
+def _link_to_replay(run: Run, report: Path) -> str:
+    is_beside_it = (run.path / REPLAY).is_file() and report.parent.resolve() == run.path.resolve()
+    return link(REPLAY, "Watch the replay: the members' roles, messages and logs in motion") if is_beside_it else ""
 
 
 def _commands(run: Run) -> list[str]:

@@ -13,7 +13,8 @@ from raft_actors.analysis.answers import Finding
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.frames import SIMULATED_SEED
 from raft_actors.analysis.plots.figures import of_seeds, plot_tail, without_pyplot
-from raft_actors.analysis.plots.page import command, headline, picture, table, write_page
+from raft_actors.analysis.plots.page import command, headline, link, picture, table, write_page
+from raft_actors.analysis.replay import REPLAY
 from raft_actors.analysis.stats.seeds import SEED, with_ranges
 from raft_actors.analysis.wording import percent
 
@@ -35,11 +36,14 @@ def write_seeds_report(
     results: pd.DataFrame,
     note: str,
     seeds: Sequence[Mapping[str, Any]],
+    replayed: Path,
 ) -> None:
-    """Writes the page. `line` is the command, `results` may have ranges, and `seeds` has a row for each run."""
+    """Writes the page. `line` is the command, `results` may have ranges, and `seeds` has a row for each run.
+    `replayed` is the folder of the run that has a replay."""
     judgement, sentence = verdict
     parts = [
         command(line),
+        link(f"{replayed.name}/{REPLAY}", f"Watch the replay of {replayed.name}"),
         headline(Finding(TONES[judgement], sentence)),
         picture("", plot().figure, alt="The results of all seeds"),
         table("", with_ranges(results), note),

@@ -6,7 +6,7 @@ pandas is imported only inside functions, because the command line must load wit
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -19,6 +19,7 @@ from raft_actors.analysis import wording
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.exit_codes import OF_JUDGEMENT
 from raft_actors.analysis.extra import require_packages
+from raft_actors.analysis.replay import REPLAY
 from raft_actors.kv.cli import demo_steps
 from raft_actors.kv.cli.bench_faults import PARAMETERS, Experiment, LeaderKills, Recorded, Setup, Sweep
 from raft_actors.kv.cli.demo_run import VERDICTS
@@ -56,6 +57,7 @@ def show_results(common: Common, experiment: Experiment, recorded: Recorded) -> 
             say(f"Warning: {sentence}.")
         verdict = analysis.check_run(run)
         _explain(common, VERDICTS[verdict.judgement], *verdict.limits)
+        run.replay(recorded.path / REPLAY)
         analysis.write_report(run, verdict, recorded.path / REPORT)
         _explain(common, f"Report: {recorded.path / REPORT}")
     if recorded.ineffective is not None:
@@ -117,6 +119,7 @@ def show_seeds(
     planned: Sequence[Setup],
     command: str,
     folder: Path,
+    directory_of: Callable[[Setup], Path],
 ) -> int:
     """Like `show_results`, for several runs. The worst decides the exit code, which is 1 if one has not ended."""
     from raft_actors.analysis.plots.seeds_report import write_seeds_report
@@ -162,8 +165,10 @@ def show_seeds(
     ]
     plot = partial(_plot_seeds, experiment, plotted, [*by, "seed"], is_simulated=worst.is_simulated)
     subtitle = wording.simulated(each.seed for each in runs if each.is_simulated)
+    replayed = directory_of(next(each for each in planned if (each.members, each.seed) == (worst.members, worst.seed)))
+    analysis.load_run(replayed).replay(replayed / REPLAY)
     write_seeds_report(
-        folder / REPORT, command, subtitle, (worst.judgement, verdict), plot, table, " ".join(notes), rows
+        folder / REPORT, command, subtitle, (worst.judgement, verdict), plot, table, " ".join(notes), rows, replayed
     )
     _explain(common, f"Report: {folder / REPORT}")
     for each in runs:

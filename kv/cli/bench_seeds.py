@@ -119,7 +119,7 @@ def run_seeds(common: Common, setups: Sequence[Setup], experiment: Experiment, c
         if count == 1:
             return show_results(common, experiment, Recorded(folder, True, finished[0].ineffective))
         results = [each.results for each in finished if each.results is not None]
-        return show_seeds(common, experiment, results, setups, command, folder)
+        return show_seeds(common, experiment, results, setups, command, folder, directory_of)
 
     try:
         with redirect_stdout(sys.stderr):

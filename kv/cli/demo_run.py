@@ -31,6 +31,7 @@ from raft_actors import analysis, kv
 from raft_actors.analysis import wording
 from raft_actors.analysis.checker.history import Call, Op, Outcome
 from raft_actors.analysis.checker.search import Judgement
+from raft_actors.analysis.replay import REPLAY
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.cluster.phases import RUN_RECORDED
 from raft_actors.common.clock import TimeLimit
@@ -341,13 +342,14 @@ def _kill(name: str) -> Killed:
 
 
 def describe_run(path: str, report: Path) -> tuple[list[str], bool]:
-    """Writes the run's report. Returns its results as text, which is one sentence if the analysis is not installed, and
-    False if the history is not linearizable."""
+    """Writes the run's report and replay. Returns its results as text, which is one sentence if the analysis is not
+    installed, and False if the history is not linearizable."""
     say("Analysing the recorded run, and writing its report.")
     try:
         analysis.close_run(path)
         run = analysis.load_run(path)
         verdict = analysis.check_run(run, time_budget_s=CHECK_S)
+        run.replay(report.with_name(REPLAY))
         analysis.write_report(run, verdict, report)
     except ImportError as missing:
         return [f"{missing} Then run: {shell_words('raft-analysis', 'report', path)}"], True

@@ -52,11 +52,11 @@ def commands() -> int:
 
 
 BUDGETS: dict[str, tuple[Callable[[], int], int]] = {
-    "public names": (public_names, 285),
+    "public names": (public_names, 289),
     "public names of kv": (lambda: len(kv.__all__), 60),
     "arguments of kv.start": (lambda: arguments(kv.start), 18),
     "options": (options, 77),
-    "commands": (commands, 49),
+    "commands": (commands, 50),
 }
 
 

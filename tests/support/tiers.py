@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import pytest
 
-TIERS: Final = ("default", "quick", "long", "catalogue", "slow_cluster", "libraries")
+TIERS: Final = ("default", "quick", "long", "catalogue", "slow_cluster", "libraries", "browser")
 """Each is a marker, except for `default`, the tier of a test without any of these markers."""
 LANES: Final = ("main", "kv", "cpu_only", "cluster")
 """The last two are markers. The other tests are divided by folder, so that no process imports all test files."""

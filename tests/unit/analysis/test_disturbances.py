@@ -102,6 +102,7 @@ def test_the_demo_names_a_stalled_disk_and_its_rows_in_one_line(
     monkeypatch.setattr(analysis, "load_run", lambda _: run)
     for name in ("close_run", "write_report"):
         monkeypatch.setattr(analysis, name, lambda *_: None)
+    monkeypatch.setattr(analysis.Run, "replay", lambda *_: None)
     lines, _ = describe_run("run", tmp_path / "report.html")
     assert [line for line in lines if "disturbed" in line] == [
         'This machine has disturbed the rows "none" and "drop request=0.01 reply=0.01": '

@@ -199,6 +199,7 @@ class TestLinks:
         [
             ("report RUN", ["report.html"]),
             ("trace RUN", ["trace.json"]),
+            ("replay RUN", ["replay.html"]),
             ("report RUN RUN", ["comparison.html"]),
             ("check RUN --figures RUN --export RUN/history", ["illegal-0.png", "illegal-numbers.png", "history"]),
         ],
