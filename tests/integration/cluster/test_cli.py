@@ -20,7 +20,7 @@ from tests.support.as_macos import IS_MACOS
 from tests.support.cluster.shell import Shell
 from tests.support.cluster.world import PATIENCE_S, all_running, eventually, kill_process, shutting_down
 
-pytestmark = [pytest.mark.quick, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 PATIENT_DOCTOR = ("doctor", "--timeout", str(PATIENCE_S))
 """On a busy machine, the doctor reports checks that exceed its default timeout as problems."""

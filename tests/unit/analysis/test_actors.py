@@ -15,8 +15,6 @@ from raft_actors import analysis
 from raft_actors.analysis.__main__ import main
 from raft_actors.recording.writer import RunFacts, RunWriter
 
-pytestmark = pytest.mark.quick
-
 S = 1_000_000_000
 KEY = "<b>$a$"
 """Neither HTML nor a formula."""

@@ -29,8 +29,6 @@ from raft_actors.recording.schema import OPS, Row
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.analysis.runs import run_of
 
-pytestmark = pytest.mark.quick
-
 A, B = (str(Fingerprint.of("str", body)) for body in (b"a", b"b"))
 
 

@@ -12,8 +12,6 @@ from click.testing import CliRunner, Result
 from raft_actors.analysis import __main__ as command_line
 from raft_actors.recording.writer import RunFacts, RunWriter
 
-pytestmark = pytest.mark.quick
-
 MS = 1_000_000
 FACTS = RunFacts(cluster_size=3, fsync="fdatasync per write group")
 

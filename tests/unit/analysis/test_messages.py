@@ -25,8 +25,6 @@ from raft_actors.protocol.peer_messages import encode_envelope
 from raft_actors.recording.schema import Row
 from tests.support.analysis.runs import MS, S, event, fault, legend_of, run_of
 
-pytestmark = pytest.mark.quick
-
 SENDER = Incarnation(directory_id=bytes(16), start_count=1)
 envelope = partial(Envelope, cluster_id=bytes(16), sender=1, incarnation=SENDER, to=2)
 PRE_VOTE, VOTE, TIMEOUT_NOW = (

@@ -23,8 +23,6 @@ from tests.support.analysis.any_calls import any_call
 from tests.support.analysis.calls import NOT_DONE, UNKNOWN, append, call, delete, get, put
 from tests.support.strategies import CHARACTERS
 
-pytestmark = pytest.mark.quick
-
 
 def lines(*calls: Call) -> list[dict[str, Any]]:
     file = io.StringIO()

@@ -15,8 +15,6 @@ from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunWriter
 
-pytestmark = pytest.mark.quick
-
 MS = 1_000_000
 
 

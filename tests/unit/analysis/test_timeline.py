@@ -24,8 +24,6 @@ from tests.support.analysis.any_calls import any_call
 from tests.support.analysis.calls import NOT_DONE, any_history, append, delete, get, history, put
 from tests.support.analysis.twins import A1, TWINS, many
 
-pytestmark = pytest.mark.quick
-
 STALE: Final = (A1, put(2, 3, "b", 2, client="d"), get(4, 5, "a", 1))
 
 

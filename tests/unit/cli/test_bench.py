@@ -34,8 +34,6 @@ from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.analysis.runs import event, fault, op, run_of
 from tests.support.client.world import FakeGroup, FakeServers
 
-pytestmark = pytest.mark.quick
-
 
 class Store(dict[str, Any]):
     """A dict with the client methods that the command uses. It answers at once."""

@@ -19,8 +19,6 @@ from raft_actors.kv.cli.input_files import FileLayout, InputFile, InputItem
 from raft_actors.kv.cli.load import BATCH_BYTES_MAX, BATCH_COUNT_MAX, OPEN_MAX, LoadStopped, put_all
 from raft_actors.kv.errors import BATCH_TOO_LARGE, KEY_TOO_LARGE, QUEUE_FULL
 
-pytestmark = pytest.mark.quick
-
 
 class FakeStore:
     """Fails each key for which `end` returns an error. Batches complete only when one is awaited, the newest first."""

@@ -28,8 +28,6 @@ from raft_actors.kv.cli.doctor import (
 from raft_actors.network.names import peer_name
 from tests.support.cluster.metrics import answers
 
-pytestmark = pytest.mark.quick
-
 HEALTHY: dict[str, Any] = {
     "member": 1,
     "state": "running",

@@ -25,8 +25,6 @@ from raft_actors.kv.cli.members import losses
 from raft_actors.kv.cli.options import Common, command_options
 from tests.support.repository.sources import ROOT
 
-pytestmark = pytest.mark.quick
-
 COMMANDS = {
     *("count", "delete-prefix", "names", "quota", "flush"),
     "append",

@@ -11,8 +11,6 @@ import yaml  # type: ignore[import-untyped]
 
 from raft_actors.kv.cli.render import cell, document_text, pages_text, plain, rows_text, value_text
 
-pytestmark = pytest.mark.quick
-
 
 class TestValues:
     def test_a_string_and_bytes_are_printed_as_they_are_so_that_they_can_go_into_a_file(self) -> None:

@@ -23,8 +23,6 @@ from raft_actors.kv.config import Limits
 from raft_actors.kv.server.machine import KVMachine
 from tests.support.client.world import FakeGroup, FakeServers
 
-pytestmark = pytest.mark.quick
-
 WORDS = {f"a.py:{number}": number for number in range(2100)}
 OPERATIONS = 40
 

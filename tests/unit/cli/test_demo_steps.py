@@ -19,8 +19,6 @@ from raft_actors.kv.cli import demo_jobs, demo_run, demo_steps
 from raft_actors.kv.cli.demo_steps import STALL_S, NotInTime, results_of, step
 from raft_actors.kv.cli.main import cli
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize(
     ("failure", "load", "advice"),

@@ -8,8 +8,6 @@ import pytest
 
 from raft_actors.kv.cli.demo_setup import library_words
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture
 def library(tmp_path: Path) -> Path:

@@ -32,8 +32,6 @@ from tests.support.kv.waiters import LONG_S
 from tests.support.kv.watched import WatchedServers
 from tests.support.s3 import S3
 
-pytestmark = pytest.mark.quick
-
 VALUES = {"a": (1, b"\xff", float("nan")), "b\n": {"z": 1.0, "a": -0.0}, "é": {1}}
 
 

@@ -13,8 +13,6 @@ import pytest
 import raft_actors.kv.cli.input_files
 from raft_actors.kv.cli.input_files import BadLine, FileLayout, FormatUnknown, InputFile
 
-pytestmark = pytest.mark.quick
-
 
 def read(text: str | bytes, input_format: str | None, **said: Any) -> InputFile:
     data = text.encode() if isinstance(text, str) else text

@@ -18,8 +18,6 @@ from raft_actors.kv.protocol.values import INT64_MAX, INT64_MIN, decode
 from tests.support.kv.store import to_encoded
 from tests.support.strategies import CHARACTERS
 
-pytestmark = pytest.mark.quick
-
 TEXTS = st.text(CHARACTERS) | st.sampled_from(["kv:bytes", "kv:dict", "kv:", "\r\n", "\x1b[2J", "\x85"])
 LEAVES = (
     st.none()

@@ -19,8 +19,6 @@ from raft_actors.kv.cli.options import Common
 from raft_actors.kv.testing import memory_store
 from tests.support.kv.dumps import Pipe, dump, run, scan
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture(autouse=True)
 def store(monkeypatch: pytest.MonkeyPatch) -> Iterator[kv.Client]:

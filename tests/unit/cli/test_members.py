@@ -14,8 +14,6 @@ from raft_actors.kv.cli import demo_setup
 from raft_actors.kv.cli.demo_setup import Killed, StatusPoller
 from raft_actors.kv.cli.demo_steps import NotInTime
 
-pytestmark = pytest.mark.quick
-
 
 def led_by(leader: int, *, term: int, role: str = "leader") -> kv.types.Status:
     member = MemberStatus(id=leader, state="running", role=role, term=term, leader=leader)  # type: ignore[arg-type]

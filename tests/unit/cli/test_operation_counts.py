@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
 from raft_actors.analysis.checker.history import Call, Op, Outcome
 from raft_actors.kv.cli.demo_run import operations
-
-pytestmark = pytest.mark.quick
 
 
 def put(outcome: Outcome, begin_s: int, took_ms: int) -> Call:

@@ -10,8 +10,6 @@ from raft_actors.kv.cli import progress
 from raft_actors.kv.cli.progress import showing_progress
 from tests.support.kv.waiters import until
 
-pytestmark = pytest.mark.quick
-
 
 def test_a_stalled_phase_is_logged_without_a_further_report(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -20,8 +20,6 @@ from raft_actors.kv.cli import ray_connection
 from raft_actors.kv.cli.ray_connection import FRAME_HEADER_BYTES, NoRay, connect_to_ray, token_source
 from raft_actors.network import cli_internals
 
-pytestmark = pytest.mark.quick
-
 GREETING = bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
 NO_HTTP2 = b"SSH-2.0-OpenSSH_9.2\r\n"
 

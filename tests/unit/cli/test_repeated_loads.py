@@ -18,8 +18,6 @@ from raft_actors.kv.recipes.queue import Queue
 from raft_actors.kv.testing import memory_store
 from tests.support.kv.dumps import dump, run
 
-pytestmark = pytest.mark.quick
-
 JOBS = list(range(5))
 LINES = [{"key": "a", "value": 1}, *({"queue": "jobs", "value": job} for job in JOBS)]
 TEXT = "".join(f"{json.dumps(line)}\n" for line in LINES)

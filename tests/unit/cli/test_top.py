@@ -13,8 +13,6 @@ from raft_actors.common.process import BOUNDS_S, RequestTimes
 from raft_actors.core.types import MemberId
 from raft_actors.kv.cli.top import FIRST_GAUGE_INDEX, Sample, _screen, headline, live_screen, members, quantile, screen
 
-pytestmark = pytest.mark.quick
-
 
 def answers(member: int, times: RequestTimes, pid: int = 7, kind: str = "submit", **peer: Any) -> MemberAnswers:
     said: Any = {"member_id": member, "state": "running", "role": "follower", "term": 2, "node": "n", "pid": pid}

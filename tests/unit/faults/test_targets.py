@@ -24,8 +24,6 @@ from raft_actors.faults.model.plan import Plan
 from raft_actors.faults.model.rules import Cut, Isolate, Node
 from raft_actors.faults.model.transit import Report
 
-pytestmark = pytest.mark.quick
-
 Call = Callable[[Any], object]
 
 

@@ -15,8 +15,6 @@ from raft_actors.kv.protocol.encoded import pack
 from raft_actors.kv.protocol.results import REJECTION_CODES, decode_version, encode_number, encode_rejection
 from tests.support.kv.error_contract import ErrorContract, attributes
 
-pytestmark = pytest.mark.quick
-
 EXPORTED = [getattr(each, name) for each in (raft_actors, kv.errors) for name in each.__all__]
 ALL = list(dict.fromkeys(each for each in EXPORTED if inspect.isclass(each) and issubclass(each, Exception)))
 REJECTIONS = [each for each in vars(errors).values() if isinstance(each, errors.Rejection)]

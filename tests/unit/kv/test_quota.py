@@ -28,8 +28,6 @@ from tests.support.kv.clocks import Clocks
 from tests.support.kv.store import GENEROUS, Store, to_encoded
 from tests.support.kv.watched import WatchedServers
 
-pytestmark = pytest.mark.quick
-
 Call = Callable[[kv.Client], Any]
 
 

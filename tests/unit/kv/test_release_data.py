@@ -22,8 +22,6 @@ from raft_actors.kv.server.queue_entries import EntryState, is_index, parse_entr
 from tests.support.releases import RELEASES, ReleaseData
 from tests.support.releases.replay import History, content_of, format_numbers, histories, outcomes, vocabulary
 
-pytestmark = pytest.mark.quick
-
 ADD_DATA = "add it to tests/support/releases/workload.py, raise the version, and run `make release-data`"
 SUPERSEDED = {opcode for opcode in Opcode if f"{opcode.name}_V2" in Opcode.__members__}
 """The commands that only older logs hold."""

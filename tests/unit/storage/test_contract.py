@@ -14,8 +14,6 @@ from tests.support.storage.faulty_files import PATH, FaultyFiles
 from tests.support.storage.logs import GROUP, MEMBER
 from tests.unit.storage.contract import StorageContract
 
-pytestmark = pytest.mark.quick
-
 
 class BreakableOsFiles(Files):
     """Real files whose syncs can be made to fail."""

@@ -16,8 +16,6 @@ from raft_actors.kv.testing import memory_store
 from tests.support.repository.blocks import DOCS, RULES_PAGE, blocks
 from tests.support.repository.sources import ROOT
 
-pytestmark = pytest.mark.quick
-
 UNTOUCHED = """
 import sys, threading
 

@@ -100,7 +100,6 @@ def subtrees(store: kv.Client) -> int:
     return len({key.split("/")[3] for key in store.scan(TARGET.data)})
 
 
-@pytest.mark.quick
 def test_a_running_actor_goes_back_with_its_aliases_and_its_calls(store: kv.Client) -> None:
     actor = shop()
     first = actor.order("a")

@@ -213,7 +213,6 @@ def test_a_job_in_a_table_and_a_list_is_one_object_after_a_sleep(cls: type, cloc
     assert (get(ann.is_shared.remote()), STARTS["ann"]) == (True, 2)
 
 
-@pytest.mark.quick
 @both_kinds
 def test_an_entity_sleeps_when_idle_and_wakes_with_its_state(cls: type, clock: ManualClock, store: kv.Client) -> None:
     bank = kv.entities(cls, "bank", idle_s=300)
@@ -277,7 +276,6 @@ def test_an_entity_with_a_thread_or_task_stays_in_memory(cls: type, clock: Manua
     assert STARTS["ann"] == 1
 
 
-@pytest.mark.quick
 def test_a_sync_entity_takes_its_calls_and_streams_in_order() -> None:
     ann = kv.entities(Account, "bank")["ann"]
     first, stream, last = ann.add_after_gate.remote(), ann.count_up.remote(2), ann.add.remote()
@@ -288,7 +286,6 @@ def test_a_sync_entity_takes_its_calls_and_streams_in_order() -> None:
         get(error)
 
 
-@pytest.mark.quick
 def test_answers_and_streams_can_be_awaited() -> None:
     async def use() -> list[int]:
         ann = kv.entities(AsyncAccount, "bank")["ann"]  # on an event loop, as in a Serve replica
@@ -302,7 +299,6 @@ def test_entities_wait_for_their_neighbours(cls: type) -> None:
     assert get(kv.entities(cls, "bank")["ann"].ask.remote(["bob", "eve"])) == 3
 
 
-@pytest.mark.quick
 @both_kinds
 def test_a_message_and_a_timer_wake_their_entities(cls: type, clock: ManualClock) -> None:
     bank = kv.entities(cls, "bank", idle_s=0)
@@ -411,7 +407,6 @@ def test_a_broken_entity_stops_no_neighbour_and_leaves_nothing(cls: type) -> Non
     assert bank.ids() == ["ann"]
 
 
-@pytest.mark.quick
 def test_ids_are_listed_by_pages_and_deleted(clock: ManualClock, store: kv.Client) -> None:
     bank, other = kv.entities(Account, "bank"), kv.entities(Account, "bank2")
     for entity in (bank["a/b"], bank["a"], bank["ü"], other["x"]):
@@ -483,7 +478,6 @@ def test_prune_deletes_the_old_entities_of_every_page_but_none_that_changes_mean
     assert (bank.ids(), other.ids(), get(bank["c"].read.remote())) == (["b", "c"], ["x"], 2)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("replaces_a_state", [False, True])
 def test_prune_keeps_a_new_copy(replaces_a_state: bool, clock: ManualClock, store: kv.Client) -> None:
     bank = kv.entities(Account, "bank")
@@ -558,7 +552,6 @@ def test_the_wait_covers_a_chain_of_messages_but_no_later_timer(
     assert [get(bank[user].read.remote()) for user in "abc"] == [105, 105, 106]
 
 
-@pytest.mark.quick
 def test_a_failing_message_times_out_the_wait_of_its_own_collection(clock: ManualClock) -> None:
     bank = kv.entities(Account, "bank2")
     get(bank["ann"].begin_relay.remote([]))
@@ -714,7 +707,6 @@ def test_a_copy_keeps_the_expiry_of_the_records(clock: ManualClock, store: kv.Cl
     assert (count_keys(), get(bank["bob"].read.remote())) == (copied_count - 2, large)
 
 
-@pytest.mark.quick
 def test_handles_can_be_pickled_and_saved(store: kv.Client) -> None:
     bank = kv.entities(Account, "bank")
     handles = bank, bank["bob"], bank["bob"].add
@@ -723,7 +715,6 @@ def test_handles_can_be_pickled_and_saved(store: kv.Client) -> None:
     assert get(kv.read_durable(store, ".entities/bank/ann")["kept"][2].remote()) == 1
 
 
-@pytest.mark.quick
 def test_only_replace_deploys_and_never_a_lower_version_than_a_state_has(caplog: pytest.LogCaptureFixture) -> None:
     @kv.durable(version=2, migrate=lambda attributes, _: {"balance": attributes["balance"] * 100})
     class InCents(Account):
@@ -962,7 +953,6 @@ def test_a_restored_plan_of_an_earlier_release_only_lacks_its_hosts(store: kv.Cl
     assert get(kv.entities(Account, "bank")["ann"].add.remote()) == 1
 
 
-@pytest.mark.quick
 def test_a_second_stop_completes_an_interrupted_one(monkeypatch: pytest.MonkeyPatch) -> None:
     route: Any = kv.entities(Account, "bank")._route
     with monkeypatch.context() as patch:

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-import pytest
-
 from raft_actors import kv
-
-pytestmark = pytest.mark.quick
 
 
 @kv.durable

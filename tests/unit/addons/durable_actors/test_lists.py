@@ -98,7 +98,6 @@ def random_change(rng: random.Random, *, of_a_deque: bool) -> Callable[[Any], An
     return rng.choice([*changes, lambda x: len(operator.imul(x, at % 3 if len(x) < 9 else 1)), method("pop", "a")])
 
 
-@pytest.mark.quick
 def test_a_cleared_list_is_saved_empty() -> None:
     filled().run(lambda self: self.items.clear())
     assert saved() == []
@@ -128,7 +127,6 @@ def test_a_number_that_the_stored_order_lists_is_not_used_again() -> None:
     assert saved() == list("ycbzw")
 
 
-@pytest.mark.quick
 def test_operators_and_copies() -> None:
     ours = kv.List([[1], [2]], maxlen=3)
     results = [ours + [3], [0] + ours, ours + ours, ours * 2, 2 * ours, ours[:1], pickle.loads(pickle.dumps(ours))]  # noqa: RUF005
@@ -145,7 +143,6 @@ def test_operators_and_copies() -> None:
         kv.List(maxlen=-1)
 
 
-@pytest.mark.quick
 def test_a_loop_sees_what_is_appended_meanwhile() -> None:
     pending = kv.List([3])
     assert [pending.append(x - 1) or x if x else x for x in pending] == [3, 2, 1, 0]
@@ -223,7 +220,6 @@ def test_two_iterating_threads_get_the_same_unpickled_item() -> None:
     assert seen[0] is item
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("allow_pickle", [True, False])
 def test_a_result_is_a_plain_list_also_for_a_repeated_call(allow_pickle: bool) -> None:
     for _ in range(2):

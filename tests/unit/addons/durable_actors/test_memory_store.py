@@ -13,8 +13,6 @@ from raft_actors.kv import discovery
 from raft_actors.kv.testing import memory_store
 from tests.support.kv.waiters import until
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize("write_behind_s", [None, 3600])
 def test_a_durable_object_ends_with_its_store(write_behind_s: float | None) -> None:

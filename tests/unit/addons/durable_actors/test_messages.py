@@ -167,7 +167,6 @@ both_kinds = pytest.mark.parametrize("base", [Diary, AsyncDiary])
 # -- timers -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick
 @both_kinds
 def test_a_timer_fires_once_unless_it_is_replaced_or_cancelled(base: type) -> None:
     with memory_store(clock=(time := ManualClock())) as store:
@@ -186,7 +185,6 @@ def test_a_timer_fires_once_unless_it_is_replaced_or_cancelled(base: type) -> No
         assert (RUNS, store.count(MESSAGES)) == (["unnamed", "tea"], 0)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("with_item", [False, True])
 def test_due_messages_run_in_the_order_of_sending(rig: DurableRig, store: kv.Client, with_item: bool) -> None:
     def send(self: Any) -> None:
@@ -286,7 +284,6 @@ def test_a_timer_fires_in_real_time(rig: DurableRig, monkeypatch: pytest.MonkeyP
     until(lambda: actor.notes == ["soon"])
 
 
-@pytest.mark.quick
 def test_a_timer_survives_a_restart_and_the_constructor_sends_only_once(rig: DurableRig, store: kv.Client) -> None:
     class Greeter(Diary):
         def __init__(self) -> None:
@@ -927,7 +924,6 @@ def test_a_message_whose_send_raises_is_undone_and_runs_again(rig: DurableRig, s
 # -- exactly once -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick
 def test_a_repeated_or_outdated_delivery_does_nothing(rig: DurableRig, store: kv.Client) -> None:
     (actor := diary()).later("old", delay_s=60, timer="tea")
     [old] = waiting(store)
@@ -1192,7 +1188,6 @@ def test_a_periodic_timer_that_sends_first_outlasts_its_errors(rig: DurableRig, 
     assert notes(store) == ["run", "b", "run", "a", "b", "run", "a"]
 
 
-@pytest.mark.quick
 @both_kinds
 def test_a_repeat_or_a_removal_lowers_the_count_of_equal_failed_messages(
     rig: DurableRig, store: kv.Client, base: type
@@ -1287,7 +1282,6 @@ def test_an_outage_while_a_message_fails_keeps_the_change_and_the_failure_togeth
     assert [(each.is_failed, each.count) for each in kv.admin.list_messages(store)] == [(True, 1)]
 
 
-@pytest.mark.quick
 def test_failed_messages_are_listed_and_repeated_in_the_order_of_their_failure(
     rig: DurableRig, store: kv.Client
 ) -> None:

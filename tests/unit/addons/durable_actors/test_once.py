@@ -49,7 +49,7 @@ from tests.support.addons.durable import (
 )
 from tests.support.kv.waiters import restore, until
 
-pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("rig")]
+pytestmark = pytest.mark.usefixtures("rig")
 
 
 @kv.durable(transient=("runs",), keep_calls=3, keep_after_start_s=100)

@@ -32,7 +32,7 @@ from tests.support.addons.durable import (
 )
 from tests.support.kv.waiters import LONG_S, until
 
-pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("rig")]
+pytestmark = pytest.mark.usefixtures("rig")
 
 
 @kv.durable(transient=("unsaved",))

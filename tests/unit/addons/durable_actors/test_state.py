@@ -36,7 +36,7 @@ from tests.support.addons import durable_errors
 from tests.support.addons.durable import on_a_loop, rays_subclass
 from tests.support.kv.waiters import LONG_S
 
-pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("kv_store")]
+pytestmark = pytest.mark.usefixtures("kv_store")
 
 
 @dataclass

@@ -18,8 +18,6 @@ from raft_actors.optuna import JournalBackend
 from raft_actors.server.machine import BatchMachine
 from tests.support import error_cases
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture
 def backend(kv_store: kv.Client) -> JournalBackend:

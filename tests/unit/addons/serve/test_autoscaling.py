@@ -18,8 +18,6 @@ from raft_actors.serve import QueueLengthPolicy
 from tests.support.addons.tasks import App, Gate
 from tests.support.kv.waiters import LONG_S, until
 
-pytestmark = pytest.mark.quick
-
 
 def context(replicas: int = 3, requests: int = 0) -> Any:
     config = SimpleNamespace(get_target_ongoing_requests=lambda: 2)

@@ -10,8 +10,6 @@ from raft_actors import kv, serve
 from raft_actors.addons.serve.task_records import TaskRecord
 from tests.support.kv.error_contract import ErrorContract
 
-pytestmark = pytest.mark.quick
-
 ALL = [each for each in vars(serve).values() if inspect.isclass(each) and issubclass(each, Exception)]
 
 

@@ -26,8 +26,6 @@ from tests.support import error_cases
 from tests.support.addons.tasks import App
 from tests.support.kv.waiters import LONG_S
 
-pytestmark = pytest.mark.quick
-
 DAY_S = 86_400
 
 

@@ -24,8 +24,6 @@ from tests.support.kv.clocks import Clocks
 from tests.support.kv.waiters import LONG_S
 from tests.support.kv.watched import WatchedServers
 
-pytestmark = pytest.mark.quick
-
 Lose = Callable[[Any], object]
 
 EXCLUSIVE: dict[str, Callable[[Any], Any]] = {

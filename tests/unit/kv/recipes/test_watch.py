@@ -40,7 +40,7 @@ from tests.support.kv.watched import WatchedServers
 
 LONG_S = 10.0
 
-pytestmark = [pytest.mark.quick, pytest.mark.timeout(30)]  # a missed change would block a test forever
+pytestmark = pytest.mark.timeout(30)  # a missed change would block a test forever
 
 
 @pytest.fixture
