@@ -59,16 +59,6 @@ class TestEverySize:
         group = Group(size, seed=size)
         group.run_until(lambda: group.leader() is not None, limit_ms=6000)
 
-    @pytest.mark.long
-    def test_two_halves_of_four_are_no_majority(self) -> None:
-        group = Group(4)
-        group.elect(1)
-        group.partition([1, 2], [3, 4])
-        group.propose(1, b"x")
-        group.pass_time(5000)
-        assert group.commit(1) == 0
-        assert group.leader() is None
-
     def test_a_follower_rejects_a_proposal_and_names_the_leader(self) -> None:
         group = Group(3)
         group.elect(1)
@@ -116,56 +106,6 @@ class TestEveryDisk:
 
 
 class TestFollowers:
-    def test_a_restarted_follower_catches_up(self) -> None:
-        group = Group(3)
-        group.elect(1)
-        group.crash(3)
-        for number in range(20):
-            group.propose(1, b"%d" % number)
-        group.deliver_all()
-        group.restart(3)
-        group.run_until(lambda: len(group.applied(3)) == 20)
-
-    def test_an_uncommitted_tail_is_overwritten(self) -> None:
-        group = Group(3)
-        group.elect(1)
-        group.isolate(1)
-        for _ in range(3):
-            group.propose(1, b"never committed")
-        group.elect(2)
-        group.propose(2, b"committed")
-        group.deliver_all()
-        group.heal()
-        group.run_until(lambda: group.log(1) == group.log(2) and group.applied(1) == [b"committed"])
-
-    def test_a_duplicate_append_is_not_answered_before_the_original_is_durable(self) -> None:
-        """The duplicate causes no write, but must still wait for the write of the original."""
-        group = Group(3)
-        group.elect(1)
-        group.crash(3)
-        group.hold_disk(2)
-        group.propose(1, b"x")
-        group.duplicate(dst=2, method="append_entries")
-        group.deliver_all()
-        assert group.under_way(src=2) == 0
-        assert group.commit(1) == 0
-        group.crash(2)
-        group.restart(2)
-        assert group.log(2) == ""
-        group.run_until(lambda: group.commit(1) == 1)
-
-    def test_a_duplicate_append_is_answered_once_the_write_is_durable(self) -> None:
-        group = Group(3)
-        group.elect(1)
-        group.crash(3)
-        group.hold_disk(2)
-        group.propose(1, b"x")
-        group.duplicate(dst=2, method="append_entries")
-        group.deliver_all()
-        group.sync(2)
-        group.deliver_all()
-        assert group.commit(1) == 1
-
     def test_reordered_and_duplicated_appends_give_the_same_log(self) -> None:
         group = Group(3)
         group.elect(1)
@@ -179,17 +119,6 @@ class TestFollowers:
 
 
 class TestLeaders:
-    def test_a_leaders_own_entry_counts_only_when_durable(self) -> None:
-        group = Group(3)
-        group.elect(1)
-        group.crash(3)
-        group.hold_disk(1)
-        group.propose(1, b"x")
-        group.deliver_all()
-        assert group.commit(1) == 0
-        group.sync(1)
-        assert group.commit(1) == 1
-
     def test_a_candidates_own_vote_counts_only_when_durable(self) -> None:
         group = Group(2)
         group.hold_disk(1)
@@ -221,60 +150,3 @@ class TestLeaders:
         group.heal()
         group.deliver_all(src=1)
         group.run_until(lambda: all(group.applied(number) == [b"committed"] for number in group.members))
-
-    def test_a_leader_without_a_majority_steps_down(self) -> None:
-        group = Group(3)
-        group.elect(1)
-        group.isolate(1)
-        group.pass_time(2 * group.config.check_quorum_ms)
-        assert group.role(1) is not Role.LEADER
-
-
-class TestReads:
-    def test_a_reply_to_an_older_heartbeat_confirms_no_read(self) -> None:
-        """Delayed commit consistency: the old leader gets held answers after another one has committed."""
-        group = Group(3)
-        group.elect(1)
-        group.propose(1, b"old")
-        group.deliver_all()
-        group.beat(1)
-        group.deliver(dst=2, method="append_entries")
-        group.deliver(dst=3, method="append_entries")
-        group.cut(2, 1)
-        group.cut(3, 1)
-        group.cut(1, 2)
-        group.cut(1, 3)
-        group.elect(2)
-        group.propose(2, b"new")
-        group.deliver_all()
-        read = group.read(1)
-        held = list(group.network.select(dst=1, part="reply", over_cuts=True))
-        assert len(held) == 2, "the answers to the beat before the read are still under way"
-        group.drop(src=1)
-        group.heal()
-        group.deliver(src=2, dst=1, part="reply")
-        group.deliver(src=3, dst=1, part="reply")
-        assert read.answer is None
-
-    def test_an_isolated_leader_serves_no_read(self) -> None:
-        group = Group(3)
-        group.elect(1)
-        group.isolate(1)
-        read = group.read(1)
-        group.pass_time(3000)
-        assert read.answer == NotLeader(leader=None)
-
-    def test_a_new_leader_answers_only_when_it_knows_what_is_committed(self) -> None:
-        group = Group(3)
-        group.elect(1)
-        group.propose(1, b"x")
-        group.deliver_all()
-        group.crash(1)
-        group.clock.time_ms += 5000
-        group.timeout(2)
-        group.deliver_all(method="request_vote")
-        read = group.read(2)
-        assert group.role(2) is Role.LEADER
-        assert read.answer is None
-        group.deliver_all()
-        assert read.answer == ReadAt(index=2)

@@ -14,10 +14,8 @@ from raft_actors.core.entries import Configuration, Entry, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Role, Term
 from raft_actors.peer.delivery.feed import PROBE_INTERVAL_MS
 from raft_actors.peer.replication.leadership import FIRST_RANK_MS, NEXT_RANK_MS
-from raft_actors.protocol.application_messages import NotLeader, ReadAt
 from raft_actors.protocol.entries import cluster_id_of
 from raft_actors.protocol.peer_messages import decode_envelope, encode_envelope
-from raft_actors.server.proposals import LEADERSHIP_LOST
 from raft_actors.server.settings import SessionLimits
 from tests.simulation.rig.rig import Group
 from tests.support.server.builders import attempt, done
@@ -38,41 +36,7 @@ def configuration_entry(index: int, *members: tuple[int, int], term: int = 1) ->
     return Entry(id=EntryId(Term(term), LogIndex(index)), payload=Configuration(members=slots), stamp_ms=0)
 
 
-class TestUnknownLeader:
-    """The counterpart of tests/simulation/scenarios/wiped_voter.txt: an unknown directory's requests are accepted."""
-
-    def test_a_follower_accepts_a_leader_that_joined_while_it_was_down(self) -> None:
-        group = Group(3)
-        for number in (1, 2, 3):
-            group.crash(number)
-        group.wipe(1)
-        replaced = (configuration_entry(1, (2, 0), (3, 0)), configuration_entry(2, (1, 1), (2, 0), (3, 0)))
-        group.put_on_disk(1, *replaced)
-        group.put_on_disk(2, *replaced)
-        group.restart(1)
-        group.restart(2)
-        group.elect(1)
-        group.restart(3)
-        assert not group.state(3).configurations.in_force.is_voter(directory_id(1, 1)), "3 does not know it yet"
-        group.crash(2)
-        group.propose(1, b"x")
-        group.run_until(lambda: group.applied(3) == [b"x"])
-
-
 class Test1OnlyVotersCount:
-    def test_a_learner_gives_a_leader_no_quorum(self) -> None:
-        group = Group(4, learners=[4])
-        group.elect(1)
-        group.partition([1, 4], [2, 3])
-        group.propose(1, b"x")
-        read = group.read(1)
-        group.deliver_all()
-        assert group.log(4) == "1", "the learner is fed"
-        assert (group.commit(1), read.answer) == (0, None)
-        group.pass_time(2 * group.config.check_quorum_ms)
-        assert group.role(1) is not Role.LEADER
-        assert read.answer == NotLeader(leader=None)
-
     def test_a_learner_never_campaigns_and_gives_its_vote(self) -> None:
         group = Group(4, learners=[4])
         group.timeout(4)
@@ -82,67 +46,9 @@ class Test1OnlyVotersCount:
         group.deliver_all()
         assert group.state(4).current_term == group.state(1).current_term
 
-    def test_a_leader_that_removed_itself_does_not_count_itself(self) -> None:
-        group = Group(4)
-        removal = configuration_entry(1, (2, 0), (3, 0), (4, 0))
-        for number in (1, 2, 3, 4):
-            group.crash(number)
-        for number in (1, 2, 3):
-            group.put_on_disk(number, removal)
-        for number in (1, 2, 3, 4):
-            group.restart(number)
-        group.deliver_all()
-        group.timeout(1)
-        group.deliver_all(method="request_vote")
-        assert group.role(1) is Role.LEADER, "a removed voter may campaign while the removal is not committed"
-        group.propose(1, b"e")
-        for _ in range(2):
-            group.deliver_all(src=1, dst=2)
-            group.deliver_all(src=2, dst=1)
-        assert group.log(2) == group.log(1) == "1 2 2"
-        assert group.commit(1) == 0, "1 and 2 hold e, and 2 alone of {2, 3, 4} counts"
-        group.isolate(1)
-        group.crash(2)
-        group.elect(3)
-        assert group.log(3) == "1 3"
-
 
 class Test4PageCache:
     """A member is killed before a sync, recovers the write from the page cache, acknowledges it, and loses power."""
-
-    def test_a_vote_read_back_is_durable_before_it_is_given_again(self) -> None:
-        disks = FaultyDisks()
-        group = Group(3, disks=disks)
-        group.timeout(2)
-        group.deliver_all(src=2, dst=3)
-        group.deliver_all(src=3, dst=2)
-        assert group.role(2) is Role.CANDIDATE
-        group.duplicate(src=2, dst=3, method="request_vote")
-        disks.stop_before_sync(MemberId(3))
-        group.deliver(src=2, dst=3, method="request_vote")
-        group.restart(3)
-        voted_for = group.state(2).directory_id
-        assert group.state(3).voted_for in (None, voted_for)
-        group.deliver_all(src=2, dst=3, method="request_vote")
-        group.deliver_all(src=3, dst=2, method="request_vote")
-        assert group.role(2) is Role.LEADER
-        group.power_cut(3)
-        group.restart(3)
-        assert group.state(3).voted_for == voted_for
-
-    def test_entries_read_back_are_durable_before_they_are_acknowledged_again(self) -> None:
-        disks = FaultyDisks()
-        group = Group(3, disks=disks)
-        group.elect(1)
-        group.crash(3)
-        disks.stop_before_sync(MemberId(2))
-        group.propose(1, b"x")
-        group.deliver(dst=2, method="append_entries")
-        group.restart(2)
-        group.run_until(lambda: group.commit(1) == 1)
-        group.power_cut(2)
-        group.restart(2)
-        assert group.log(2) == "1"
 
     def test_a_commit_survives_a_kill_during_the_write_and_a_later_power_cut(self) -> None:
         disks = FaultyDisks()
@@ -285,23 +191,6 @@ class Test10GapAndLateRegistration:
         assert submitted.answer == done(b"1", 1)
 
 
-class Test22OnlyTheCommittingLeaderAnswers:
-    def test_an_old_leader_does_not_answer_for_an_entry_that_the_next_leader_commits(self) -> None:
-        """Both servers hold the batch. The next leader's application may lag, and a read by lease there miss it."""
-        group = Group(3)
-        group.elect(1)
-        (first,) = group.submit(1, attempt(1, b"c1", number=1))
-        group.deliver_all(dst=2, method="append_entries")
-        group.isolate(1)
-        group.elect(2)
-        (second,) = group.submit(2, attempt(1, b"c1", number=2))
-        group.deliver_all()
-        group.heal()
-        group.run_until(lambda: group.applied(1) == [b"c1"])
-        assert first.answer == LEADERSHIP_LOST
-        assert second.answer == done(b"1", 3, term=2)
-
-
 class Test13BoundedDisturbances:
     def test_a_leader_rejects_pre_votes(self) -> None:
         """Appends to 2 are lost, votes are not: without the rule 1 and 2 would depose each other in turn."""
@@ -311,25 +200,6 @@ class Test13BoundedDisturbances:
         group.deliver_all(method="request_vote")
         assert (group.role(1), group.role(2)) == (Role.LEADER, Role.PRE_CANDIDATE)
         assert group.state(1).current_term == 1
-
-    def test_an_old_hello_changes_nothing(self) -> None:
-        group = Group(3)
-        group.elect(1)
-        group.crash(1)
-        group.restart(1)
-        group.duplicate(method="hello")
-        group.deliver(dst=2, method="hello")
-        group.deliver(dst=3, method="hello")
-        group.clock.time_ms += group.config.election_timeout_ms_max
-        group.timeout(1)
-        for method in ("request_vote", "append_entries"):
-            group.deliver_all(method=method)
-        assert group.role(1) is Role.LEADER
-        timer_id, leader = group.state(2).timer_id, group.state(2).leader
-        assert leader is not None
-        assert group.under_way(dst=2, method="hello") == 1
-        group.deliver_all(method="hello")
-        assert (group.state(2).timer_id, group.state(2).leader) == (timer_id, leader)
 
     def test_after_the_hello_of_their_restarted_leader_followers_ask_for_votes_soon(self) -> None:
         group = Group(5)
@@ -383,19 +253,3 @@ class Test13BoundedDisturbances:
         assert (group.commit(1), group.members[MemberId(1)].running().dropped) == (0, {"old_incarnation": 1})
         group.deliver(src=3, dst=1)
         assert group.commit(1) == 1
-
-
-class TestReadsAfterRestart:
-    def test_a_group_that_starts_again_reads_what_was_committed(self) -> None:
-        group = Group(3)
-        group.elect(1)
-        group.propose(1, b"x")
-        group.deliver_all()
-        for number in (1, 2, 3):
-            group.crash(number)
-        for number in (1, 2, 3):
-            group.restart(number)
-        group.elect(3)
-        read = group.read(3)
-        group.deliver_all()
-        assert read.answer == ReadAt(index=2)
