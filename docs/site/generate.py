@@ -40,7 +40,7 @@ PART_OF_PACKAGE = {
 WHOLE_PAGES = ("configuration", "exceptions", "groups")
 """The other parts are sections of a page, so their entries are one level deeper."""
 SETTINGS = (kv.Config, kv.Limits, kv.ArchiveConfig, kv.RestoreConfig, raft_actors.RaftConfig, raft_actors.SessionLimits)
-FIRST = (kv.durable, kv.entities, kv.send, kv.start, kv.connect)
+FIRST = (kv.durable, kv.entities, kv.send, kv.start, kv.connect, kv.Config)
 """The names that open their parts, in this order."""
 OVERLOADED = (kv.durable, kv.admin.restore_snapshot, kv.admin.recover, kv.admin.recover_from_archive)
 WRAPPERS = ("TimedRequest[", "Steps[", "-> Arguments", "awaited(", "submitted(")
@@ -111,7 +111,8 @@ def entries() -> dict[str, str]:
     for name in storage.__all__:
         parts["groups"] += directive("groups", f"{storage.__name__}.{name}", "inherited_members: false")
     for path in serve_names():
-        parts["serve"] += directive("serve", path, "inherited_members: false")
+        options = "members: false" if path.endswith("Config") else "inherited_members: false"
+        parts["serve"] += directive("serve", path, options)
     return parts
 
 

@@ -185,8 +185,7 @@ OPS: Final = FrameSchema(
         _time_or_null("t_return", "when the client had the outcome; null if it never had one"),
         _number(
             "latency_ms",
-            "t_return - t_intended, without a due time t_return - t_invoke; computed when a row leaves it out;"
-            " null if the end of its client has cut it short",
+            "from `t_intended`, or else `t_invoke`, to `t_return`; null if the end of its client has cut it short",
             "ms",
         ),
         _count("attempts", "requests sent for it, retries included", "count"),
