@@ -200,6 +200,12 @@ def this_node_id() -> str:
     return node_id
 
 
+def this_node_address() -> str:
+    """Returns the IP address at which Ray's other nodes reach this one."""
+    address: str = ray.util.get_node_ip_address()
+    return address
+
+
 def require_ray() -> None:
     """Raises `UnsupportedEnvironment` unless this process is itself a connected driver or worker."""
     require_supported_system()

@@ -24,14 +24,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from hashlib import blake2b
 from itertools import chain
 from struct import Struct
 from typing import Final, NewType, TypeAlias
 
-from raft_actors.common.system import socket_address
 from raft_actors.core.entries import Entry
-from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
+from raft_actors.core.types import DirectoryId, LogIndex, Term
 from raft_actors.protocol.codec import Codec, Malformed, version_mismatch
 from raft_actors.protocol.entries import entry_parts, read_entries
 from raft_actors.protocol.rejections import AwaitingFirstSnapshot as AwaitingFirstSnapshot
@@ -373,13 +371,3 @@ def decode_slice(payload: bytes) -> tuple[Slice, memoryview]:
         raise version_mismatch("a snapshot slice is too short to hold its header")
     head_end = _LENGTH.size + _LENGTH.unpack_from(payload)[0]
     return SLICE.decode(payload[_LENGTH.size : head_end]), memoryview(payload)[head_end:]
-
-
-def listener_address(session: str, group: str, member_id: MemberId) -> str:
-    """The address of the peer's socket, which is free again when the peer's process ends.
-
-    `session` distinguishes the Ray clusters on one machine. Any local process can connect, so each side asks the kernel
-    for the other's identity (`same_user`).
-    """
-    name = blake2b(f"{session}/{group}/{member_id}".encode(), digest_size=16).hexdigest()
-    return socket_address(name)

@@ -28,7 +28,8 @@ from raft_actors.common.process import keep_from_forks
 from raft_actors.common.retry import Backoff
 from raft_actors.common.system import connect, remote_pid, same_user
 from raft_actors.core.types import Incarnation, LogIndex, MemberId
-from raft_actors.network.actors import find_actor, members_with
+from raft_actors.errors import HeadUnreachable
+from raft_actors.network.actors import ACTOR_ENDED, find_actor, get, members_with
 from raft_actors.network.names import peer_name
 from raft_actors.network.pending import Waits
 from raft_actors.protocol import application_messages
@@ -39,6 +40,7 @@ from raft_actors.protocol.peer_messages import PeerEnded, encode_ended
 from raft_actors.protocol.slices import Slice
 from raft_actors.server.proposals import Proposal
 from raft_actors.server.server import Server
+from raft_actors.sockets.handshakes import Channel, LocalAddress
 
 ITERATION_S: Final = 0.02
 """Seconds of applying after which the event loop's other work may run. An entry is never interrupted."""
@@ -47,10 +49,12 @@ ITERATION_S: Final = 0.02
 class PeerLink(asyncio.Protocol):
     """One connection to the peer."""
 
-    def __init__(self, server: Server, pid: int) -> None:
+    def __init__(self, server: Server, pid: int, channel: Channel) -> None:
         """`pid` identifies the peer's process; 0 if the peer is in another pid namespace."""
         self._server = server
         self.pid = pid
+        self._channel = channel
+        """No frame is read before the peer's password. `ATTACH` is sent without waiting for it, and holds no data."""
         self._reader = FrameReader()
         self._frames: deque[IpcFrame] = deque()
         """Frames that wait behind an unfinished apply call. The peer has at most two such calls in flight."""
@@ -63,22 +67,24 @@ class PeerLink(asyncio.Protocol):
         """Set when the connection has ended."""
 
     @classmethod
-    async def connect(cls, address: str, server: Server) -> PeerLink:
+    async def connect(cls, address: LocalAddress, server: Server) -> PeerLink:
         """A connection to the peer at `address`. Raises `OSError`, also when no process of our user listens there."""
         # Connect here, not through the loop: uvloop, which Ray uses if installed, lacks abstract addresses.
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         keep_from_forks(connection)
         connection.setblocking(False)
         try:
-            connect(connection, address)  # at once, or not at all: a full backlog is an OSError too
+            connect(connection, address.name)  # at once, or not at all: a full backlog is an OSError too
             if not same_user(connection):
                 raise PermissionError(
-                    f"a process of another user listens at the peer's socket {address!r}: "
+                    f"a process of another user listens at the peer's socket {address.name!r}: "
                     "run all processes of a member as the same user"
                 )
             loop = asyncio.get_running_loop()
             pid = remote_pid(connection)
-            _, link = await loop.create_unix_connection(lambda: cls(server, pid), sock=connection)
+            _, link = await loop.create_unix_connection(
+                lambda: cls(server, pid, address.caller_channel()), sock=connection
+            )
         except BaseException:
             connection.close()
             raise
@@ -127,11 +133,15 @@ class PeerLink(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
+        password, _ = self._channel.shake_hands(b"")
+        self._transport.write(password)
 
     def data_received(self, data: bytes) -> None:
         try:
+            if not self._channel.is_open:
+                _, data = self._channel.shake_hands(data)
             self._frames.extend(self._reader.feed(data))
-        except Malformed:
+        except Malformed, PermissionError:
             self.close()
         if self._applying is None:  # else the next apply step is scheduled
             self._run_iteration()
@@ -204,54 +214,37 @@ class PeerLink(asyncio.Protocol):
                 raise version_mismatch(f"the peer sent its server an unexpected frame of kind {frame.kind.name}")
 
 
-ASK_AFTER_S: Final = 3.0
-"""Seconds without a connection after which the peer is asked for its address, and between two such questions."""
-ASK_TIMEOUT_S: Final = 10.0
-"""Seconds to wait for the answer. Ray holds a call while the peer restarts."""
+ASK_TIMEOUTS_S: Final = (2.0, 10.0)
+"""The first and the longest wait for the peer's address. Ray holds a call while the peer restarts, but may lose it."""
 
 
 class PeerConnector:
-    """Connects to the peer's usual address, or to the one that the peer has named. Used on one event loop.
+    """Connects to the peer's socket, whose address and passwords are new in each of the peer's processes."""
 
-    A peer whose usual address is taken listens on a random one (peer/listener.py). The question for it runs
-    beside the attempts to connect, so an ordinary restart never waits for Ray.
-    """
-
-    def __init__(self, group: str, member_id: MemberId, usual_address: str) -> None:
+    def __init__(self, group: str, member_id: MemberId) -> None:
         self._peer_name = peer_name(group, member_id)
-        self.usual_address = usual_address
-        self.last_address = usual_address
-        """Where the peer was last reached."""
-        self._named_address: str | None = None
-        self._asking: asyncio.Task[None] | None = None
+        self._peer: Any = None
+        """The peer's handle, which works without Ray's head."""
+        self._timeouts = Backoff(*ASK_TIMEOUTS_S)
 
     async def connect(self, server: Server) -> PeerLink:
-        """Makes one attempt. Raises as `PeerLink.connect` does."""
-        if self._asking is None or self._asking.done():
-            self._asking = asyncio.create_task(self._ask_for_ever())
-        link, named_address = None, self._named_address
-        if named_address is not None:
-            with contextlib.suppress(OSError):  # the peer has restarted since
-                link = await PeerLink.connect(named_address, server)
-                self.last_address = named_address
-        if link is None:
-            link = await PeerLink.connect(self.usual_address, server)
-            self.last_address = self.usual_address
-        self._asking.cancel()
-        self._asking = None
-        return link
+        """Makes one attempt. Raises `OSError`."""
+        return await PeerLink.connect(await asyncio.to_thread(self.ask_for_address), server)
 
-    async def _ask_for_ever(self) -> None:
-        while True:
-            await asyncio.sleep(ASK_AFTER_S)
-            with contextlib.suppress(RayError, TimeoutError):
-                self._named_address = await self._ask()
-
-    async def _ask(self) -> str | None:
-        if (peer := await asyncio.to_thread(find_actor, self._peer_name)) is None:
-            return None
-        async with asyncio.timeout(ASK_TIMEOUT_S):
-            address: str = await peer.socket_address.remote()
+    def ask_for_address(self) -> LocalAddress:
+        """Blocks for a Ray call to the peer, in any thread. Raises `OSError`."""
+        try:
+            if (peer := self._peer or find_actor(self._peer_name)) is None:
+                raise ConnectionError("the peer's actor does not exist: wait for the keeper to create it")
+            self._peer = peer
+            address: LocalAddress = get(peer.socket_address.remote(), self._timeouts.next_pause())
+        except (RayError, HeadUnreachable) as failure:
+            if isinstance(failure, ACTOR_ENDED):
+                self._peer = None
+            raise ConnectionError(
+                f"the peer does not answer ({type(failure).__name__}): if it is not restarting, see its log"
+            ) from failure
+        self._timeouts.reset()
         return address
 
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import socket
 import sys
 import threading
 import time
@@ -22,10 +21,10 @@ from collections.abc import Callable
 from itertools import dropwhile
 from typing import Final
 
-from raft_actors.common.process import keep_from_forks
-from raft_actors.common.system import connect, same_user
 from raft_actors.protocol.frames import IpcKind, encode_frame
 from raft_actors.protocol.rejections import HUNG_CALL_ADVICE
+from raft_actors.sockets.connections import Connection, connect_locally
+from raft_actors.sockets.handshakes import LocalAddress
 
 LOG: Final = logging.getLogger("raft_actors.application")
 
@@ -53,7 +52,8 @@ class Watchdog:
         """When each watched thread last made progress, by the thread's id."""
         self._logged_progress_s: float | None = None
         """Identifies the call that was logged last."""
-        self._connection: socket.socket | None = None
+        self._connection: Connection | None = None
+        """It closes when it is dropped."""
 
     def note_progress(self) -> None:
         self._progress_s[threading.get_ident()] = time.monotonic()
@@ -62,8 +62,11 @@ class Watchdog:
         """Stops watching the current thread, until its next `note_progress`."""
         self._progress_s.pop(threading.get_ident(), None)
 
-    async def run(self, peer_address: Callable[[], str]) -> None:
-        """Watches the current event loop, and the other threads, until this coroutine is cancelled."""
+    async def run(self, peer_address: Callable[[], LocalAddress]) -> None:
+        """Watches the current event loop, and the other threads, until this coroutine is cancelled.
+
+        `peer_address` is called in the watchdog's thread before each connection, and may raise `OSError`.
+        """
         stop = threading.Event()
         threading.Thread(target=self._watch, args=(peer_address, stop), name="watchdog", daemon=True).start()
         try:
@@ -73,11 +76,11 @@ class Watchdog:
         finally:
             stop.set()
 
-    def _watch(self, peer_address: Callable[[], str], stop: threading.Event) -> None:
+    def _watch(self, peer_address: Callable[[], LocalAddress], stop: threading.Event) -> None:
         while not stop.is_set():
-            self._send(self._check(), peer_address())
+            self._send(self._check(), peer_address)
             stop.wait(POLL_S)
-        self._disconnect()
+        self._connection = None
 
     def _check(self) -> str:
         """Returns a sentence on the call that hangs; empty if there is none."""
@@ -94,22 +97,13 @@ class Watchdog:
             return report
         return ""
 
-    def _send(self, report: str, peer_address: str) -> None:
+    def _send(self, report: str, peer_address: Callable[[], LocalAddress]) -> None:
         try:
             if self._connection is None:
-                self._connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-                keep_from_forks(self._connection)
-                self._connection.settimeout(POLL_S)
-                connect(self._connection, peer_address)
-                if not same_user(self._connection):
-                    raise PermissionError
-            self._connection.sendall(encode_frame(IpcKind.HUNG_CALL, 0, report.encode(errors="replace")))
+                self._connection = connect_locally(peer_address())
+                self._connection.shake_hands(POLL_S)
+            self._connection.socket.sendall(encode_frame(IpcKind.HUNG_CALL, 0, report.encode(errors="replace")))
         except OSError:  # the peer is restarting, and gets the next report
-            self._disconnect()
-
-    def _disconnect(self) -> None:
-        if self._connection is not None:
-            self._connection.close()
             self._connection = None
 
 

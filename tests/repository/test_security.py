@@ -213,9 +213,9 @@ class TestTextsHoldNoValues:
         assert SECRET.encode() not in machine.apply(1, SECRET.encode())
 
 
-def test_only_ray_connects_the_nodes() -> None:
-    """So Ray's token and TLS cover all messages. Two files open a network socket, only to probe a port. A simulation's
-    event loop names such calls to reject them, and its members have a `start_server` of their own."""
+def test_only_ray_and_the_servers_ports_connect_the_nodes() -> None:
+    """So Ray's token and a port's key cover all messages. Two more files only probe a port. A simulation's event loop
+    names such calls to reject them, and its members have a `start_server` of their own."""
     network = re.compile(r"AF_INET|create_connection|open_connection|(start|create)_server|socket\.socket\(\)")
     simulated = re.compile(r"(def |self\.|member\.)(re)?start_server|.* = _reject_io")
     root = Path(__file__).parents[2]
@@ -223,6 +223,8 @@ def test_only_ray_connects_the_nodes() -> None:
     texts = {file: file.read_text() for file in files}
     texts |= {file: simulated.sub("", texts[file]) for file in (root / "raft_actors" / "simulation").rglob("*.py")}
     assert {file.name for file, text in texts.items() if network.search(text)} == {
+        "connections.py",
+        "worker_ports.py",
         "ray_connection.py",
         "local_ray_internals.py",
     }

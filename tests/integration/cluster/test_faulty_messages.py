@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import socket
 import struct
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -14,18 +13,18 @@ import ray
 
 from raft_actors import kv
 from raft_actors.cluster.caller.status import MemberStatus
-from raft_actors.common.system import connect
 from raft_actors.core.messages import AppendEntries, Envelope, Message, PreVote, PreVoteReply, RequestVote
 from raft_actors.core.types import DirectoryId, EntryId, Incarnation, LogIndex, MemberId, Term
 from raft_actors.kv.protocol.results import decode_version
 from raft_actors.network.names import NAMESPACE, peer_name, server_name
-from raft_actors.protocol.application_messages import ATTACH, READ, Read, listener_address
+from raft_actors.protocol.application_messages import ATTACH, READ, Read
 from raft_actors.protocol.batches import Unreadable, raw_batch
 from raft_actors.protocol.client_messages import ANSWER, QUERY_ANSWER, Done, Query, Unknown, encode_query, encode_submit
 from raft_actors.protocol.codec import Malformed, split_fragments
 from raft_actors.protocol.entries import decode_genesis, encode_genesis
 from raft_actors.protocol.frames import IpcKind, encode_frame
 from raft_actors.protocol.peer_messages import Hello, encode_envelope, encode_hello
+from raft_actors.sockets.connections import connect_locally
 from tests.support import error_cases
 from tests.support.cluster.world import FAST, all_running, eventually, shutting_down
 
@@ -188,9 +187,9 @@ class TestPeers:
         ],
     )
     def test_the_peer_closes_a_socket_that_sends_invalid_frames(self, said: bytes) -> None:
-        with socket.socket(socket.AF_UNIX) as stranger:
-            stranger.settimeout(10.0)
-            connect(stranger, listener_address(ray.get_runtime_context().get_session_name(), NAME, MemberId(0)))
+        connection = connect_locally(ray.get(actor(peer_name).socket_address.remote(), timeout=10))
+        connection.shake_hands(10.0)
+        with connection.socket as stranger:
             stranger.sendall(said)
             assert stranger.recv(1) == b"", "the peer must hang up"
 

@@ -1,45 +1,24 @@
-"""A second Unix user tries to take a store's folders and its socket. unit/storage/test_owners.py has more paths."""
+"""A second Unix user tries to take a store's folders. unit/storage/test_owners.py has more paths."""
 
 from __future__ import annotations
 
 import os
 import shutil
-import signal
 import stat
-import subprocess
-import sys
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
-import ray
 
 import raft_actors
 from raft_actors import kv
-from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, StartFailed
-from raft_actors.protocol.application_messages import listener_address
-from tests.support.cluster.world import FAST, PATIENCE_S, Tally, actors_of
-from tests.support.other_user import AS_NOBODY, NOBODY, as_other_user, needs_other_user, shared_folder
+from tests.support.cluster.world import FAST, Tally, actors_of
+from tests.support.other_user import NOBODY, as_other_user, needs_other_user, shared_folder
 from tests.support.storage.persister import SqlitePersister
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, needs_other_user]
-
-TAKE_THE_ADDRESS = """
-import socket, sys, time
-address, taken = "\\0" + sys.argv[1], socket.socket(socket.AF_UNIX)
-print("ready", flush=True)
-while True:
-    try:
-        taken.bind(address)
-        break
-    except OSError:
-        time.sleep(0.01)
-if sys.argv[2] == "listens":
-    taken.listen()
-sys.stdin.read()
-"""
 
 
 @pytest.mark.slow_cluster
@@ -73,22 +52,3 @@ def test_a_persisters_folder_is_private_before_its_first_write(group_name: str, 
         return SqlitePersister(path, **options)
 
     raft_actors.start(group_name, Tally, members=1, data_dir=data_dir, config=FAST, storage=persister).close()
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, the sockets are in a private folder")
-@pytest.mark.parametrize("intruder", ["listens", pytest.param("only binds", marks=pytest.mark.slow_cluster)])
-def test_a_member_returns_although_its_sockets_name_was_taken(group_name: str, data_dir: str, intruder: str) -> None:
-    address = listener_address(ray.get_runtime_context().get_session_name(), group_name, MemberId(0))
-    command = [*AS_NOBODY, sys.executable, "-c", TAKE_THE_ADDRESS, address[1:], intruder]
-    with raft_actors.start(group_name, Tally, members=1, data_dir=data_dir, config=FAST) as group:
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
-            try:
-                other.stdout.readline()
-                os.kill(group.status()[0].pid, signal.SIGKILL)
-                group.submit(b"a", timeout_s=PATIENCE_S)
-                assert ray.get(group.peers[0].socket_address.remote()) != address
-            finally:
-                other.kill()
-        os.kill(group.status()[0].pid, signal.SIGKILL)
-        group.submit(b"b", timeout_s=PATIENCE_S)
-        assert ray.get(group.peers[0].socket_address.remote()) == address

@@ -297,7 +297,7 @@ class TestFromAnotherNode:
 
 @ray.remote(num_cpus=0, max_calls=1)  # a fresh process, so that later tasks can use sockets
 def _use_from_another_node(store: kv.Client, large: bytes) -> dict[str, Any]:
-    def reject(_: str) -> None:
+    def reject(_: object) -> None:
         raise ConnectionRefusedError("nobody listens there on this node")
 
     shared_client.close_all()  # clients of earlier tasks in this process have sockets
@@ -322,7 +322,7 @@ def _use_from_another_node(store: kv.Client, large: bytes) -> dict[str, Any]:
 def _linked_count(store: kv.Client) -> int:
     servers = store._calls.shared.get().servers
     assert isinstance(servers, RayServers)
-    return sum(server.link is not None and not server.link.ended.done() for server in servers._servers.values())
+    return sum(server.link is not None and server.link.is_open for server in servers._servers.values())
 
 
 @pytest.mark.long

@@ -6,31 +6,23 @@ The fake runs on the application's event loop.
 from __future__ import annotations
 
 import asyncio
-import itertools
-import os
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from types import TracebackType
 
-from raft_actors.common.system import bind, socket_address
+from raft_actors.common.system import bind
 from raft_actors.core.types import DirectoryId, LogIndex
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Attach, Attached, ClusterId
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 from raft_actors.server.settings import ApplicationSettings, SessionLimits, encode_settings
+from raft_actors.sockets.handshakes import SECRET_BYTES, LocalAddress
 from tests.support.server.builders import encoded
 
 LONG_S = 20.0
 CLUSTER = ClusterId(b"cluster-01234567")
 SETTINGS = encode_settings(ApplicationSettings(sessions=SessionLimits(), machine=b""))
-
-_NUMBERS = itertools.count(1)
-
-
-def fresh_address() -> str:
-    """Returns a socket address that no other test uses."""
-    return socket_address(f"test-{os.getpid()}-{next(_NUMBERS)}")
 
 
 def attached(applied_index: int = 0, *, cluster_id: ClusterId = CLUSTER, settings: bytes = SETTINGS) -> Attached:
@@ -58,6 +50,9 @@ class Connection:
     async def send_bytes(self, data: bytes) -> None:
         async with asyncio.timeout(LONG_S):
             await asyncio.get_running_loop().sock_sendall(self._socket, data)
+
+    async def take_password(self) -> bytes:
+        return await self._receive(SECRET_BYTES)
 
     async def take(self, kind: IpcKind) -> IpcFrame:
         """Returns the next frame, and asserts its kind."""
@@ -102,20 +97,20 @@ class Connection:
         """Leaves out unwanted reports of stalls, which a busy machine causes at any time."""
         return [each for each in self._reader.feed(data) if each.kind is not IpcKind.STALLED or each.kind is wanted]
 
-    async def _receive(self) -> bytes:
+    async def _receive(self, size_bytes: int = 65536) -> bytes:
         async with asyncio.timeout(LONG_S):
-            return await asyncio.get_running_loop().sock_recv(self._socket, 65536)
+            return await asyncio.get_running_loop().sock_recv(self._socket, size_bytes)
 
 
 class FakePeer:
     """Listens at `address` for the application's connections."""
 
     def __init__(self) -> None:
-        self.address = fresh_address()
+        self.address = LocalAddress.draw()
         self._connections: list[Connection] = []
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._listener.setblocking(False)
-        bind(self._listener, self.address)
+        bind(self._listener, self.address.name)
         self._listener.listen()
 
     def __enter__(self) -> FakePeer:
@@ -127,6 +122,13 @@ class FakePeer:
         self.close()
 
     async def accept(self) -> Connection:
+        """Accepts a connection, checks its password, and answers with the peer's."""
+        connection = await self.accept_silently()
+        assert await connection.take_password() == self.address.caller_password
+        await connection.send_bytes(self.address.listener_password)
+        return connection
+
+    async def accept_silently(self) -> Connection:
         async with asyncio.timeout(LONG_S):
             taken, _ = await asyncio.get_running_loop().sock_accept(self._listener)
         taken.setblocking(False)

@@ -32,9 +32,9 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, OperationError, Timeout
 from raft_actors.protocol.client_messages import decode_query
 from raft_actors.recording.recorder import RowBuffer
-from raft_actors.sockets import server_link
+from raft_actors.sockets import connections, server_link
 from tests.support.client.interrupts import LONG_S, at_each_line, ctrl_c_at_each_line, submit
-from tests.support.client.sockets import NearServers
+from tests.support.client.sockets import NearServers, ready_for_exchanges
 from tests.support.client.world import FakeServers, Rig
 from tests.support.kv.watched import WatchedServers
 from tests.support.peer.running import wait_for
@@ -88,6 +88,8 @@ class Caller:
             return fast_path is not None and self.client._fast_path is fast_path
 
         wait_for(is_undisturbed)
+        if isinstance(self.servers, NearServers):  # an interrupt costs the connection
+            ready_for_exchanges(self.servers.link)
 
     def expire_attempt(self) -> None:
         self.clock.skipped_ms += ATTEMPT_MS
@@ -256,6 +258,28 @@ class TestACarriedCall:
         far.servers.release()
         assert far.applied[int(future.result(LONG_S)) - 1] == b"x"
 
+    def test_a_slow_call_to_a_port_is_handed_over_and_its_answer_accepted(self, far: Caller) -> None:
+        begin = far.servers.begin
+
+        def exchange(member_id: MemberId, method: str, data: bytes, timeout_s: float) -> None:
+            raise server_link.StillOpen(lambda done: begin(member_id, method, data, done))
+
+        with mock.patch.multiple(far.servers, exchange=exchange, begin=mock.Mock(return_value=True)):
+            far.put()  # a repeat would get no answer
+        far.assert_each_applied_once()
+
+    def test_the_servers_learn_of_a_silent_call_before_its_repeat(self, far: Caller) -> None:
+        calls = mock.Mock()
+        calls.begin.side_effect = far.servers.begin
+        exchange = mock.Mock(side_effect=server_link.StillOpen(lambda done: None))
+        with mock.patch.multiple(far.servers, exchange=exchange, begin=calls.begin, note_silence=calls.note_silence):
+            future = far.client.begin_direct(RawRequest(b"x"), TIMEOUT_S)
+            future.attempt(math.inf)
+            far.expire_attempt()
+            future.result(LONG_S)
+        assert calls.mock_calls[0] == mock.call.note_silence(0)
+        assert far.applied.count(b"x") == 1
+
     def test_all_attempts_at_a_query_name_one_batch_and_no_other_query_does(self, far: Caller) -> None:
         with mock.patch.object(far.servers, "begin", wraps=far.servers.begin) as begin:
             for is_rejected in (False, False, True):
@@ -302,7 +326,7 @@ class TestInterruptionAtEveryLine:
 
     @pytest.fixture(autouse=True)
     def small_reads(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(server_link, "DIRECT_READ_BYTES", 12)
+        monkeypatch.setattr(connections, "READ_BYTES", 12)
 
     @pytest.mark.long
     def test_the_client_survives_ctrl_c(self, caller: Caller) -> None:
@@ -320,9 +344,8 @@ class TestInterruptionAtEveryLine:
         alarm = mock.Mock(side_effect=TimeoutError)
         for line in itertools.count(1):
             with contextlib.suppress(TimeoutError):
-                assert at_each_line(alarm, caller.put, only=line, within="server_link") < line, (
-                    "the error was swallowed"
-                )
+                line_count = at_each_line(alarm, caller.put, only=line, within="raft_actors/sockets")
+                assert line_count < line, "the error was swallowed"
                 break
             caller.wait_for_fast_path()
         assert line > 15

@@ -25,9 +25,10 @@ from raft_actors.network.names import member_of
 from raft_actors.protocol.frames import IpcKind
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.recorder import NullRecorder
-from raft_actors.sockets.server_link import NotSent
+from raft_actors.sockets.connections import NotSent
+from raft_actors.sockets.server_link import StillOpen
 from tests.support.client.interrupts import query
-from tests.support.client.links import Link
+from tests.support.client.links import Link, address_named
 from tests.support.peer.running import wait_for
 
 LONG_S = 30.0
@@ -58,10 +59,10 @@ class FakeMethod:
 class FakeHandle:
     """A server actor that listens at the given socket address, or nowhere if the address is empty."""
 
-    def __init__(self, name: str, address: object = "") -> None:
+    def __init__(self, name: str, address: str = "") -> None:
         self.name = name
         self.submit = FakeMethod()
-        self.client_address = FakeMethod(address)
+        self.client_address = FakeMethod(address_named(address))
 
 
 class FakeRay:
@@ -88,6 +89,8 @@ def ray(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
     monkeypatch.setattr(ray_servers, "connection", lambda: ray.connection)
     monkeypatch.setattr(ray_servers, "is_current", lambda name: name == ray.connection)
     monkeypatch.setattr(ray_servers, "find_actor", ray.find)
+    monkeypatch.setattr(ray_servers, "this_node_id", lambda: "node")
+    monkeypatch.setattr(ray_servers, "this_node_address", lambda: "host")
     monkeypatch.setattr(ray_servers, "ServerLink", Link)
     monkeypatch.setattr(ray_servers, "RETRY_S_MIN", 0.002)
     monkeypatch.setattr(ray_servers, "RETRY_S_MAX", 0.01)
@@ -311,12 +314,41 @@ class TestSockets:
             servers.exchange(FIRST if obstacle == "no socket" else SECOND, "query", b"?", LONG_S)
 
     def test_calls_to_a_remote_server_go_through_ray(self, ray: FakeRay, servers: RayServers) -> None:
-        ray.actors[SECOND_NAME] = handle = FakeHandle("far", "far")
+        ray.actors[SECOND_NAME] = handle = FakeHandle("far")
         servers.request_refresh()
         found = server(servers, SECOND)
         wait_for(lambda: handle.client_address.calls)
         assert servers.begin(SECOND, "submit", b"batch", lambda _: None)
         assert (found.link, len(handle.submit.calls)) == (None, 1)
+
+    def test_the_unix_socket_of_another_node_is_never_tried(self, servers: RayServers, near: Any) -> None:
+        elsewhere = address_named("taken by a stranger here")._replace(node_id="other", host="other")
+        near.handle.client_address.answer = elsewhere
+        refresh_address(servers, near)
+        wait_for(near.link.ended.done)
+        assert len(Link.made) == 1
+
+    def test_a_server_without_a_socket_is_asked_again_soon(self, ray: FakeRay, servers: RayServers) -> None:
+        """Its port opens a second after its start."""
+        first = server(servers)
+        wait_for(lambda: first.handle.client_address.calls)
+        first.handle.client_address.answer = address_named("open now")
+        wait_for(lambda: first.link)
+
+    @pytest.mark.parametrize(("is_withheld", "outcome"), [(False, "ok"), (True, "dropped")])
+    def test_a_late_answer_passes_the_faults_and_is_recorded(
+        self, servers: RayServers, near: Any, is_withheld: bool, outcome: str
+    ) -> None:
+        servers._records = CallRecords("me", recorder := mock.Mock(now_ns=lambda: 0))
+        servers._wire = mock.Mock(is_clear=lambda *_: True, receive=lambda *_: not is_withheld)
+        near.link.exchange = mock.Mock(side_effect=StillOpen(lambda done: done(b"late")))
+        with pytest.raises(StillOpen) as raised:
+            servers.exchange(SECOND, "query", b"?", LONG_S)
+        assert not recorder.record.called
+        answers: list[bytes | None] = []
+        raised.value.hand_over(answers.append)
+        assert answers == [None if is_withheld else b"late"]
+        assert recorder.record.call_args.args[1]["outcome"] == outcome
 
     def test_a_call_larger_than_a_frame_goes_through_ray(
         self, servers: RayServers, near: Any, monkeypatch: pytest.MonkeyPatch
@@ -340,15 +372,15 @@ class TestSockets:
         before, near.handle.client_address.answer = near.link, ActorUnavailableError("it restarts", None)
         before.close()
         wait_for(lambda: len(near.handle.client_address.calls) > 4)
-        near.handle.client_address.answer = "near again"
+        near.handle.client_address.answer = address_named("near again")
         wait_for(lambda: near.link is not before)
-        assert [made.address for made in Link.made] == ["near", "near again"]
+        assert [made.local.name for made in Link.made] == ["near", "near again"]
 
     def test_the_socket_is_replaced_when_the_servers_address_changes(self, servers: RayServers, near: Any) -> None:
         """Its process was replaced, and the old one, or a child of it, has kept the socket open."""
         before = near.link
-        for address, is_linked in [("elsewhere", True), ("far", False)]:
-            near.handle.client_address.answer = address
+        for address, is_linked in [("elsewhere", True), ("", False)]:
+            near.handle.client_address.answer = address_named(address)
             refresh_address(servers, near)
             wait_for(before.ended.done)
             wait_for(lambda: near.link.ended.done() is not is_linked)  # noqa: B023
@@ -397,7 +429,7 @@ class TestSockets:
         refresh_address(servers, near)
         servers.close()
         assert near.link.ended.done()
-        near.handle.client_address.calls[-1].set_result("late")
+        near.handle.client_address.calls[-1].set_result(address_named("late"))
         assert [made.ended.done() for made in Link.made] == [True, True]
 
 

@@ -11,13 +11,13 @@ import queue
 import socket
 import threading
 from collections.abc import Iterator
-from contextlib import closing
-from types import SimpleNamespace
+from contextlib import closing, suppress
+from unittest.mock import Mock
 
 import pytest
 
 from raft_actors.common.failures import Failures
-from raft_actors.common.system import bind, native_address
+from raft_actors.common.system import native_address
 from raft_actors.core.entries import Command, Entry
 from raft_actors.core.types import EntryId, LogIndex, Term, WriteClass
 from raft_actors.peer import listener as listener_module
@@ -37,9 +37,10 @@ from raft_actors.protocol.application_messages import (
 )
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 from raft_actors.protocol.slices import Slice
+from raft_actors.sockets.handshakes import SECRET_BYTES, LocalAddress, Secret
 from tests.support.peer.running import LONG_S, wait_for
 from tests.support.server.builders import EPOCH, Committed, apply_request
-from tests.support.server.fake_peer import attached, fresh_address
+from tests.support.server.fake_peer import attached
 
 ATTACH = application_messages.ATTACH.encode(
     Attach(epoch=Epoch(EPOCH), cluster_id=None, applied_index=LogIndex(0), hash_points=(), provenance=None)
@@ -105,6 +106,10 @@ class Client:
         self._reader = FrameReader()
         self._frames: list[IpcFrame] = []
 
+    def shake_hands(self, address: LocalAddress) -> None:
+        self.socket.sendall(address.caller_password)
+        assert self.socket.recv(SECRET_BYTES) == address.listener_password
+
     def send(self, kind: IpcKind, number: int, payload: bytes = b"") -> None:
         self.socket.sendall(encode_frame(kind, number, payload))
 
@@ -128,14 +133,19 @@ class Harness:
 
     def __init__(self) -> None:
         self.host = Host()
-        self.address = fresh_address()
-        self.listener = ServerListener(self.address, self.host.running, Failures())
+        self.listener = ServerListener(self.host.running, Failures())
+        self.address = self.listener.address
         self._clients: list[Client] = []
 
     def connect(self) -> Client:
+        client = self.connect_silently()
+        client.shake_hands(self.address)
+        return client
+
+    def connect_silently(self) -> Client:
         """Connects as soon as the listener is up."""
         client_socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        wait_for(lambda: client_socket.connect_ex(native_address(self.address)) == 0)
+        wait_for(lambda: client_socket.connect_ex(native_address(self.address.name)) == 0)
         self._clients.append(Client(client_socket))
         return self._clients[-1]
 
@@ -288,14 +298,16 @@ class TestEntries:
             timeouts_left = 3
 
             def recv(self, size: int, flags: int = 0) -> bytes:
-                if self.timeouts_left:
+                if self.timeouts_left and size > SECRET_BYTES:  # after the password
                     self.timeouts_left -= 1
                     raise TimeoutError("timed out")
                 return super().recv(size, flags)
 
         here, there = socket.socketpair()
         host, client = Host(), Client(there)
-        connection = ServerConnection(Silent(fileno=here.detach()), host.running, Failures())
+        address, silent = LocalAddress.draw(), Silent(fileno=here.detach())
+        connection = ServerConnection(silent, address.listener_channel(), host.running, Failures())
+        client.shake_hands(address)
         client.send(IpcKind.READ, 1, application_messages.READ.encode(application_messages.Read()))
         assert host.asked.get(timeout=LONG_S) == ("reads", 1)
         client.close()
@@ -308,13 +320,31 @@ class TestAdmission:
         stranger = os.getuid() + 1
         with monkeypatch.context() as patched:
             patched.setattr(os, "getuid", lambda: stranger)
-            assert harness.connect().ended()
+            assert harness.connect_silently().ended()
         harness.attach()
         assert harness.host.gone == []  # the host never saw that connection
 
+    def test_no_frame_is_read_without_the_password(self, harness: Harness) -> None:
+        for password in (b"", Secret.draw(), harness.address.listener_password):
+            stranger = harness.connect_silently()
+            stranger.socket.sendall(password + encode_frame(IpcKind.PROPOSE, 1, bytes(100)))
+            with suppress(ConnectionResetError):  # the rest was not read
+                assert stranger.ended()
+        assert harness.host.asked.empty()
+
+    def test_a_silent_stranger_is_disconnected(self, harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(listener_module, "WRITE_TIMEOUT_S", 0.01)
+        assert harness.connect_silently().ended()
+
+    def test_strangers_cannot_keep_the_server_out(self, harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(listener_module, "WRITE_TIMEOUT_S", 10 * LONG_S)
+        strangers = [harness.connect_silently() for _ in range(listener_module.CONNECTIONS_MAX)]
+        harness.attach()
+        assert strangers[0].ended()
+
     def test_connections_beyond_the_limit_are_closed(self, harness: Harness) -> None:
         inside = [harness.attach() for _ in range(listener_module.CONNECTIONS_MAX)]
-        assert harness.connect().ended()
+        assert harness.connect_silently().ended()
         client, link = inside[0]
         client.close()
         wait_for(lambda: harness.host.gone == [link])
@@ -335,7 +365,7 @@ class TestAdmission:
             return right(connection)
 
         monkeypatch.setattr(listener_module, "same_user", same_user)
-        assert harness.connect().ended()
+        assert harness.connect_silently().ended()
         harness.attach()
         assert wrong == []
 
@@ -367,52 +397,12 @@ class TestMalformed:
 
 
 class TestStartAndClose:
-    def test_the_listener_waits_for_a_predecessor_to_free_the_address(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """The process before may be ending still when Ray starts the next one."""
-        monkeypatch.setattr(listener_module, "ACCEPT_WAIT_S", 0.01)
-        monkeypatch.setattr(listener_module, "PREDECESSOR_S", LONG_S)
-        tried = threading.Event()
-        predecessor, address = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM), fresh_address()
-        bind(predecessor, address)
-
-        class Impatient(threading.Event):
-            def wait(self, timeout: float | None = None) -> bool:
-                tried.set()
-                return super().wait(0.001)
-
-        monkeypatch.setattr(listener_module, "threading", SimpleNamespace(**{**vars(threading), "Event": Impatient}))
-        host = Host()
-        waiting = ServerListener(address, host.running, Failures())
-        with closing(waiting):
-            assert tried.wait(LONG_S)
-            predecessor.close()
-            with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client_socket:
-                wait_for(lambda: client_socket.connect_ex(native_address(address)) == 0)
-                client_socket.sendall(
-                    encode_frame(IpcKind.READ, 1, application_messages.READ.encode(application_messages.Read()))
-                )
-                assert host.asked.get(timeout=LONG_S) == ("reads", 1)
-
-    def test_an_address_that_stays_taken_is_given_up_for_a_random_one(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(listener_module, "ACCEPT_WAIT_S", 0.01)
-        monkeypatch.setattr(listener_module, "PREDECESSOR_S", 0.01)
-        with socket.socket(socket.AF_UNIX) as intruder, socket.socket(socket.AF_UNIX) as client_socket:
-            bind(intruder, address := fresh_address())
-            with closing(listener := ServerListener(address, Host().running, Failures())):
-                wait_for(lambda: client_socket.connect_ex(native_address(listener.address)) == 0)
-                assert listener.address != address
-
-    def test_a_lasting_failure_to_listen_is_reported(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_lasting_failure_to_listen_is_reported_and_close_ends_it(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(listener_module, "RETRY_S", 0.001)
         monkeypatch.setattr(listener_module, "SUCCESSOR_S", 0.01)
-        with closing(ServerListener(fresh_address() + "x" * 200, Host().running, failures := Failures())):
+        monkeypatch.setattr(listener_module, "bind", Mock(side_effect=OSError("too many open files")))
+        with closing(ServerListener(Host().running, failures := Failures())):
             wait_for(lambda: "it cannot listen for its server: OSError" in str(failures.repeated()))
-
-    def test_close_ends_the_wait_for_the_address(self) -> None:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as predecessor:
-            address = fresh_address()
-            bind(predecessor, address)
-            ServerListener(address, Host().running, Failures()).close(LONG_S)
         assert threads() == []
 
     def test_close_ends_every_connection_and_leaves_no_thread(self, harness: Harness) -> None:
@@ -424,7 +414,7 @@ class TestStartAndClose:
         for client, _ in clients_and_links:
             assert client.ended()
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client_socket:
-            assert client_socket.connect_ex(native_address(harness.address)) != 0
+            assert client_socket.connect_ex(native_address(harness.address.name)) != 0
 
     def test_the_host_may_end_a_connection(self, harness: Harness) -> None:
         client, link = harness.attach()

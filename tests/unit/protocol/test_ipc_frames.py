@@ -8,8 +8,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.core.types import MemberId
-from raft_actors.protocol.application_messages import listener_address
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.frames import PAYLOAD_BYTES_MAX, FrameReader, IpcFrame, IpcKind, encode_frame
 
@@ -60,7 +58,6 @@ class TestFormat:
             "ANSWER": 17,
             "NO_ANSWER": 18,
             "PROPOSE_EXEMPT": 19,
-            "COLLECT": 20,
             "PING": 21,
             "WANT_UPLOAD": 22,
             "ARCHIVE_STATE": 23,
@@ -137,23 +134,3 @@ class TestReader:
             tracemalloc.stop()
         assert count == 200
         assert peak_bytes < 8 * payload_bytes
-
-
-class TestAddress:
-    def test_both_sides_compute_the_same_name(self) -> None:
-        address = listener_address("session_2026", "prod", MemberId(0))
-        assert address == "\0raft-actors-" + "83564d33d17f88e273c339a174ab9abe"
-
-    def test_the_address_depends_on_session_group_and_member(self) -> None:
-        addresses = {
-            listener_address(session, group, MemberId(member))
-            for session in ("s1", "s2")
-            for group in ("g1", "g2")
-            for member in (0, 1)
-        }
-        assert len(addresses) == 8
-
-    def test_the_address_is_abstract_and_fits_for_any_group_name(self) -> None:
-        address = listener_address("session_" + "9" * 100, "g" * 64, MemberId(2**31))
-        assert address.startswith("\0")
-        assert len(address) <= 108  # sun_path

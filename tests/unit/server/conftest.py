@@ -24,10 +24,12 @@ def context(monkeypatch: pytest.MonkeyPatch) -> Iterator[Context]:
     monkeypatch.setattr(server_module, "PEER_TIMEOUT_S", LONG_S)
     monkeypatch.setattr(server_module, "EXPIRE_S", 0.001)
     monkeypatch.setattr(actor_module.SnapshotTransfer, "meet_peer", do_nothing)
-    monkeypatch.setattr(actor_module.PeerConnector, "_ask_for_ever", do_nothing)
+    monkeypatch.setattr(actor_module.ray.util, "get_node_ip_address", lambda: "127.0.0.1")
+    monkeypatch.setattr(actor_module.ClientListener, "listen_at_port", do_nothing)
     monkeypatch.setattr(actor_module.Watchdog, "run", do_nothing)  # the fake peer expects one connection
     monkeypatch.setattr(actor_module.PeerEnd, "know_others_for_ever", do_nothing)
     monkeypatch.setattr(actor_module.PeerEnd, "watch", lambda _, *watched: context.watched.append(watched[:2]))
+    monkeypatch.setattr(actor_module, "allow_many_connections", lambda: None)
     monkeypatch.setattr(actor_module, "BEGIN_TIMES", 0)  # no thread is left behind
     # a real freeze or unfreeze would affect all of pytest's objects
     monkeypatch.setattr(actor_module, "freeze_old_objects", lambda: None)

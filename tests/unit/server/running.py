@@ -51,9 +51,6 @@ class Context:
     def get_node_id(self) -> str:
         return "node"
 
-    def get_session_name(self) -> str:
-        return "session"
-
     def remote(self) -> None:
         self.run_count += 1
 
@@ -118,7 +115,7 @@ def run_with_actor(scenario: Callable[[Pair], Coroutine[Any, Any, None]], machin
     async def running() -> AsyncIterator[Pair]:
         with FakePeer() as listening:
             actor = ApplicationActor("group", MemberId(0), machine)
-            actor._ports.connector.usual_address = listening.address
+            actor._ports.connector.ask_for_address = lambda: listening.address  # type: ignore[method-assign]
             life = asyncio.create_task(actor.run())
             try:
                 yield Pair(actor, listening)

@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Coroutine
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import Mock
 
 import pytest
+from ray.exceptions import ActorDiedError, GetTimeoutError, RaySystemError
 
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.protocol import application_messages
@@ -25,12 +26,13 @@ from raft_actors.protocol.application_messages import (
     ReadAt,
     WrongEpoch,
 )
-from raft_actors.protocol.frames import PROPOSED_CLASSES, IpcKind
+from raft_actors.protocol.frames import PROPOSED_CLASSES, IpcKind, encode_frame
 from raft_actors.server import peer_link
 from raft_actors.server.peer_link import PeerConnector, PeerLink
 from raft_actors.server.proposals import Proposal
+from raft_actors.sockets.handshakes import LocalAddress, Secret
 from tests.support.server.builders import EPOCH, apply_request, encoded, entry
-from tests.support.server.fake_peer import LONG_S, Connection, FakePeer, attached, ending, fresh_address
+from tests.support.server.fake_peer import LONG_S, Connection, FakePeer, attached, ending
 
 READ_AT = ReadAt(index=LogIndex(9))
 ATTACH = Attach(epoch=EPOCH, cluster_id=None, applied_index=LogIndex(0), hash_points=(), provenance=None)
@@ -94,7 +96,18 @@ class TestConnecting:
     def test_connecting_without_a_listener_is_refused(self) -> None:
         async def scenario() -> None:
             with pytest.raises(ConnectionRefusedError):
-                await PeerLink.connect(fresh_address(), Application())
+                await PeerLink.connect(LocalAddress.draw(), Application())
+
+        on_a_loop(scenario())
+
+    def test_no_frame_of_a_listener_without_the_password_is_handled(self) -> None:
+        async def scenario() -> None:
+            with FakePeer() as listening:
+                link = await PeerLink.connect(listening.address, application := Mock())
+                stranger = await listening.accept_silently()
+                await stranger.send_bytes(Secret.draw() + encode_frame(IpcKind.CAUGHT_UP, 1))
+                await asyncio.wait_for(link.gone.wait(), LONG_S)
+                assert application.mock_calls == [("peer_gone", (), {})]
 
         on_a_loop(scenario())
 
@@ -107,8 +120,8 @@ class TestConnecting:
             with FakePeer() as listening:
                 with pytest.raises(PermissionError, match="another user listens"):
                     await PeerLink.connect(listening.address, Application())
-                peer = await listening.accept()
-                assert await peer.ended()
+                peer = await listening.accept_silently()
+                assert await peer.take_password() == b""
 
         monkeypatch.setattr("os.getuid", lambda: stranger)
         on_a_loop(scenario())
@@ -310,21 +323,28 @@ class TestDisconnection:
         on_a_loop(scenario())
 
 
-def test_the_peer_is_asked_for_its_address_only_while_the_usual_one_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario() -> None:
-        with FakePeer() as peer:
-            monkeypatch.setattr(PeerConnector, "_ask", ask := AsyncMock(return_value=peer.address))
-            for usual_address, is_asked in ((peer.address, False), (fresh_address(), True)):
-                monkeypatch.setattr(peer_link, "ASK_AFTER_S", 0.01 if is_asked else LONG_S)
-                connector = PeerConnector("group", MemberId(0), usual_address)
-                link = None
-                async with asyncio.timeout(LONG_S):
-                    while link is None:
-                        with suppress(OSError):
-                            link = await connector.connect(Application())
-                        await asyncio.sleep(0)
-                assert ask.called == is_asked
-                link.close()
-                await link.gone.wait()
+class TestAskingForTheAddress:
+    @pytest.fixture
+    def ray(self, monkeypatch: pytest.MonkeyPatch) -> Mock:
+        """Has the functions with which the connector calls Ray."""
+        ray = Mock()
+        monkeypatch.setattr(peer_link, "find_actor", ray.find_actor)
+        monkeypatch.setattr(peer_link, "get", ray.get)
+        return ray
 
-    asyncio.run(scenario())
+    def test_the_peer_is_asked_each_time_and_looked_up_only_after_its_actor_has_ended(self, ray: Mock) -> None:
+        """A lookup needs Ray's head, and a lagging server must attach again without it."""
+        first, second = LocalAddress.draw(), LocalAddress.draw()
+        ray.get.side_effect = [first, GetTimeoutError(), second, ActorDiedError(), first]
+        connector = PeerConnector("group", MemberId(0))
+        assert connector.ask_for_address() == first
+        for address, lookup_count in ((second, 1), (first, 2)):
+            with pytest.raises(OSError, match="the peer does not answer"):
+                connector.ask_for_address()
+            assert (connector.ask_for_address(), ray.find_actor.call_count) == (address, lookup_count)
+
+    @pytest.mark.parametrize("found", [None, RaySystemError("the head is down")])
+    def test_a_peer_that_is_not_found_is_an_ordinary_failure_to_connect(self, ray: Mock, found: object) -> None:
+        ray.find_actor.side_effect = [found]
+        with pytest.raises(OSError, match="peer"):
+            PeerConnector("group", MemberId(0)).ask_for_address()

@@ -13,7 +13,7 @@ import pytest
 from raft_actors.common.failures import Failures
 from raft_actors.core.types import MemberId
 from raft_actors.peer.listener import ServerListener
-from raft_actors.protocol.application_messages import NotReady, Provenance, listener_address
+from raft_actors.protocol.application_messages import NotReady, Provenance
 from raft_actors.server import snapshot_transfer, watchdog
 from raft_actors.server.applier import Applier
 from raft_actors.server.machine import create_machine
@@ -66,7 +66,7 @@ def test_a_method_is_named_until_it_returns(
         return Applier(create_machine(Hanging, b""), SessionLimits())
 
     async def serve() -> None:
-        watching = asyncio.create_task(dog.run(lambda: address))
+        watching = asyncio.create_task(dog.run(lambda: listener.address))
         await asyncio.sleep(0)
         applier = attached_applier(create_machine(Hanging, b""))
         apply(applier, 1, entry(batch(1, b"secret", opens=0)))
@@ -81,9 +81,9 @@ def test_a_method_is_named_until_it_returns(
         monkeypatch.setattr(watchdog, name, 0.01)
     monkeypatch.setattr(watchdog.LOG, "handlers", [caplog.handler])
     monkeypatch.setattr(watchdog.LOG, "propagate", False)
-    dog, address = watchdog.Watchdog("member=0"), listener_address(str(tmp_path), "g", MemberId(0))
+    dog = watchdog.Watchdog("member=0")
     named, line = f"without a pause, and is in `{method}`", f"at {__file__}:{hang_in.__code__.co_firstlineno + 1}"
-    listener = ServerListener(address, lambda: NotReady(why="starting"), Failures())
+    listener = ServerListener(lambda: NotReady(why="starting"), Failures())
     with closing(listener), ThreadPoolExecutor(1) as pool:
         served = pool.submit(asyncio.run, serve())
         try:
