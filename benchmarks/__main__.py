@@ -65,6 +65,7 @@ from benchmarks.searches import BUGS
 from benchmarks.shapes.table import SHAPES
 from benchmarks.shapes.turns import REPOSITORY, Run, Size, conditions, until_a_failure
 from benchmarks.timed_out_writes import run_timeouts
+from benchmarks.unsafe_rules import run_rules
 from raft_actors import kv
 from raft_actors.analysis.exit_codes import Question, Questions
 from raft_actors.errors import RaftActorsError
@@ -269,6 +270,16 @@ def explore(
             run.write(RESULTS / "explore.json")  # so that an interrupted run keeps its finished bugs
     _report("explore", figures, record)
     _keep("explore", run, [])
+
+
+@main.command(cls=Question)
+@click.option("--seed", default=1000, show_default=True, help="The first seed.")
+@click.option("--seeds", default=10, show_default=True, type=click.IntRange(1))
+@click.option("--clean-runs", default=300, show_default=True, type=click.IntRange(1), help="Of each safe rule.")
+@_record_option
+def rules(*, seed: int, seeds: int, clean_runs: int, record: Path | None) -> None:
+    """How soon `explore` finds unsafe rules of Raft, and its false alarms with safe ones; about 15 minutes."""
+    _report("rules", list(run_rules(range(seed, seed + seeds), clean_runs, _say)), record)
 
 
 @main.command("explain-cost", cls=Question)

@@ -72,7 +72,7 @@ def part_of(path: str, value: object) -> str:
         return "configuration"
     if value is kv.Client or value is kv.AsyncClient:
         return "client"
-    if ".simulation." in getattr(value, "__module__", ""):
+    if ".simulation." in getattr(value, "__module__", "") or value is raft_actors.Rules:
         return "simulation"
     if ".kv.recipes." in getattr(value, "__module__", ""):
         return "recipes"

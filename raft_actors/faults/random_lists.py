@@ -10,7 +10,7 @@ lane has only one or two kinds of faults in each list, because a bug often needs
 get in the way (Groce and others, "Swarm Testing", 2012).
 
 `explore` also needs faults that outlast a lease, faults of a simulation's tasks, and faults at the moment of a write.
-`draw_long_list` and `draw_aimed` give those.
+`draw_long_list` and `draw_aimed` give those. `draw_succession` tests Raft's rules themselves.
 """
 
 from __future__ import annotations
@@ -106,6 +106,24 @@ def draw_aimed(rng: Random, writes: Sequence[Write], tasks: Collection[str], par
                 minority = sorted(rng.sample(range(partitioned), partitioned // 2))
                 fault = _partition(_about(rng, (7,)), minority, partitioned)
         yield max(0, at_us - lead_us) / 1e6, *fault
+
+
+def draw_succession(rng: Random, writes: Sequence[Write], members: int, length_s: float) -> list[Entry]:
+    """Returns a partition that begins at one of the writes, and then a fault that stops the leader.
+
+    A rule of Raft matters when a leader must be replaced while the logs differ. A random list seldom brings both
+    about, because a short scenario ends before most of its faults.
+    """
+    split_s = max(0, rng.choice(writes).at_us - 1) / 1e6
+    apart_s = round(rng.uniform(0, min(length_s - split_s, ELECTION_S)), 6)
+    minority = sorted(rng.sample(range(members), rng.randint(1, members // 2)))
+    partition = _partition(round(apart_s + rng.choice((0.001, ELECTION_S)), 6), minority, members)
+    stops: list[Entry] = [
+        (RESTART_S, "kill", "leader"),
+        (ELECTION_S, "pause", "leader"),
+        (ELECTION_S, "isolate", "leader", {"held": False}),
+    ]
+    return [(split_s, *partition), (round(split_s + apart_s, 6), *rng.choice(stops))]
 
 
 def draw_series(rng: Random, clients: Sequence[str], members: int, seconds: float) -> list[Entry]:

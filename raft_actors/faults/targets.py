@@ -9,7 +9,7 @@ one for its majority, so the fault hits a member that writes wait for, and not a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from typing import Any
 
 from raft_actors.common.clock import TimeLimit
@@ -54,9 +54,17 @@ def _is_decided(found: Mapping[Node, int], wanted: Collection[Node], silent: Col
     return "follower" not in wanted or _first_after(found["leader"], [found["follower"], *silent]) == found["follower"]
 
 
-def roles_in(rows: Sequence[Mapping[str, Any]], rules: Sequence[Rule], excluded: Collection[Node]) -> dict[Node, int]:
-    """Returns members by role, given the status of each peer that answers."""
-    for claimant in (row for row in rows if row.get("role") == "leader"):
+def roles_in(
+    rows: Sequence[Mapping[str, Any]],
+    rules: Sequence[Rule],
+    excluded: Collection[Node],
+    commit_quorum: Callable[[int], int] = majority,
+) -> dict[Node, int]:
+    """Returns members by role, given the status of each peer that answers.
+
+    A simulation's quorum may be so small that two leaders have one. The leader of the later term then counts.
+    """
+    for claimant in sorted((row for row in rows if row.get("role") == "leader"), key=lambda row: -row["term"]):
         leader = claimant["member_id"]
         supporters = {
             row["member_id"]
@@ -66,7 +74,7 @@ def roles_in(rows: Sequence[Mapping[str, Any]], rules: Sequence[Rule], excluded:
             and (row is claimant or (row["leader"], row["term"]) == (leader, claimant["term"]))
             and not _is_cut(leader, row["member_id"], rules)
         }
-        if len(supporters) >= majority(len(claimant["voters"])):
+        if len(supporters) >= commit_quorum(len(claimant["voters"])):
             followers = supporters.difference([leader], excluded)
             found = {"leader": leader, "follower": _first_after(leader, followers)} if followers else {"leader": leader}
             return {role: picked(role, member) for role, member in found.items()}

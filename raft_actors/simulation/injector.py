@@ -110,7 +110,9 @@ class SimulatedInjector:
             for member_id, member in self._world.members.items()
             if member.peer is not None and not self._process_faults.is_paused(member_id)
         ]
-        return roles_in(statuses, self._world.plan.rules, {*map(member_of_node, nodes)})
+        return roles_in(
+            statuses, self._world.plan.rules, {*map(member_of_node, nodes)}, self._world.rules.commit_quorum
+        )
 
     # -- rules --------------------------------------------------------------------------------------------------------
 

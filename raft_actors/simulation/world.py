@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from random import Random
 
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Configuration, Genesis, Member
+from raft_actors.core.rules import Rules
+from raft_actors.core.settings import DEFAULT_RULES, CoreSettings
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, MemberId
 from raft_actors.faults.model.plan import Plan
 from raft_actors.peer.status import PeerState
@@ -37,6 +40,7 @@ class World(TimedSurroundings):
         observer: Learns what happens.
         name: The store's name.
         has_user_class: Whether the state machine is a user's class, and not the key-value store.
+        rules: Raft's rules, for every member.
     """
 
     network: SimulatedNetwork
@@ -53,8 +57,10 @@ class World(TimedSurroundings):
         *,
         name: str = "simulated",
         has_user_class: bool = False,
+        rules: Rules = DEFAULT_RULES,
     ) -> None:
         self.config = config
+        self.rules = rules
         self.make_machine = make_machine
         self.durations = durations or Durations()
         self.observer = observer or Observer()
@@ -129,6 +135,9 @@ class World(TimedSurroundings):
             process: The client's process, if that can pause or die.
         """
         ClientCall(process, method, done, self.network, label, self.callee(process, member_id)).begin(data, operations)
+
+    def core_settings(self) -> CoreSettings:
+        return replace(self.config.core(), rules=self.rules)
 
     def callee(self, process: SimulatedProcess | None, number: MemberId) -> SimulatedMember:
         return self.members.get(number) or next(each for each in reversed(self.retired) if each.number == number)

@@ -158,6 +158,11 @@ def first_run(calm: Trial, applied: AppliedCommands) -> tuple[TrialResult, Outli
         )
     if result.error is None:
         _require_targets(outline, result.sim)
+        if calm.has_rules and not outline.writes:
+            raise ConfigError(
+                "the scenario writes nothing before it ends or calls heal(), so the members' logs would never differ, "
+                "and most unsafe rules would pass: make several writes first"
+            )
     return result._replace(trial=calm), outline
 
 

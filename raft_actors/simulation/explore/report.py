@@ -9,12 +9,14 @@ import textwrap
 from collections.abc import Mapping
 from typing import Any, Final
 
-from raft_actors.errors import OperationError, PeerFailed, TimeLimitReached
+from raft_actors.core.rules import Rules
+from raft_actors.errors import OperationError, PeerFailed, SafetyViolation, TimeLimitReached
 from raft_actors.faults.fault_lists import NamedEntry
 from raft_actors.faults.model.rules import ROLES
 from raft_actors.faults.random_lists import Entry
 from raft_actors.kv.errors import LeaseEnded, NotHeld
-from raft_actors.simulation.explore.trial import Trial, TrialResult, origin
+from raft_actors.simulation.explore.trial import AFTERMATH_S, Trial, TrialResult, origin
+from raft_actors.simulation.own_rules import TO_WATCH
 from raft_actors.simulation.tasks.retries import USED_UP
 
 FAULTS_SHOWN_MAX: Final = 4
@@ -108,6 +110,8 @@ def _advice(result: TrialResult) -> list[str]:
     error = None if result.error is None or result.member_failure is not None else origin(result.error)[0]
     if isinstance(error, OperationError) and result.trial.faults:
         return [LEASES_MAY_END if isinstance(error, LeaseEnded | NotHeld) else CALLS_MAY_FAIL]
+    if isinstance(error, SafetyViolation):
+        return [TO_WATCH.format(error.at_s)]
     if isinstance(error, TimeLimitReached):  # its notes say where the tasks and the coroutines wait
         return ["\n".join([*getattr(error, "__notes__", [])[:WAITS_SHOWN_MAX], MAY_NEED_MORE_TIME])]
     return []
@@ -164,7 +168,7 @@ def code_of(result: TrialResult) -> str:
     """Returns source that does what `Trial.run` has done, in the module of the scenario."""
     trial = result.trial
     seeding = f"import random\nrandom.seed({trial.seed})\n" if result.has_drawn else ""
-    body = [f"{_name_of(trial)}(sim)"]
+    body = [f"{_name_of(trial)}(sim)", *([f"sim.sleep({AFTERMATH_S:g})"] if trial.has_aftermath else [])]
     if 1 < len(trial.faults) <= FAULTS_SHOWN_MAX:
         body[:0] = ["sim.faults.play([", *(f"    {each!r}," for each in trial.faults), "])"]
     elif trial.faults:
@@ -192,6 +196,9 @@ def _source_of(value: Any) -> str:
     """Writes an argument of `simulate`. A class of settings gets only the fields that differ from their defaults."""
     if isinstance(value, type):
         return value.__qualname__.rpartition("<locals>.")[2]
+    if isinstance(value, Rules):  # the repr of a dataclass begins with the function that has defined it
+        source = repr(value).replace(type(value).__qualname__, type(value).__name__, 1)
+        return f"raft_actors.{source}" if type(value) is Rules else source
     if not dataclasses.is_dataclass(value):
         return "float('inf')" if value == float("inf") else repr(value)
     kind: Any = type(value)

@@ -7,6 +7,8 @@ begins, so a plain time hits a window of microseconds, which chance would miss. 
 faults at any time, which also finds the bugs that need several of them, or another order of events.
 
 *Runs with stalls* also repeat the first run, and pause a few tasks briefly (stalls.py).
+
+With a user's rules, Raft is under test and not the scenario, so `member_trials` replaces all of these.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from random import Random
 from typing import Any, Final
 
 from raft_actors.config import RaftConfig
-from raft_actors.faults.random_lists import RESTART_S, draw_aimed, draw_list, draw_long_list
+from raft_actors.faults.random_lists import RESTART_S, draw_aimed, draw_list, draw_long_list, draw_succession
 from raft_actors.kv.config import Config
 from raft_actors.simulation.explore.outline import Outline
 from raft_actors.simulation.explore.stalls import draw_stalls
@@ -32,6 +34,8 @@ SNAPSHOT_LOG_BYTES: Final = (256, 256, 256, 2048, None)
 """What a run draws. None keeps the default, with which a test never takes a snapshot."""
 LONG_EVERY: Final = 4
 """One in this many aimed runs is replaced."""
+RANDOM_EVERY: Final = 4
+"""With a user's rules, one in this many runs has a random list."""
 
 
 def crash_trials(*calm_runs: tuple[Trial, Outline]) -> list[Trial]:
@@ -62,6 +66,17 @@ def random_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
     for seed in itertools.count(calm.seed + 1):
         rng = Random(f"{seed}/faults")
         faults = draw_list(rng, outline.clients, outline.members, outline.length_s)
+        yield replace(calm, seed=seed, faults=faults, options=_draw_snapshots(rng, calm.options))
+
+
+def member_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
+    """Yields runs without end, whose faults hit only the members. Each has its own seed, and so its own elections."""
+    for number in itertools.count(1):
+        rng = Random(f"{(seed := calm.seed + number)}/faults")
+        if number % RANDOM_EVERY and outline.members > 1:
+            faults = draw_succession(rng, outline.writes, outline.members, outline.length_s)
+        else:
+            faults = draw_list(rng, [], outline.members, outline.length_s)
         yield replace(calm, seed=seed, faults=faults, options=_draw_snapshots(rng, calm.options))
 
 

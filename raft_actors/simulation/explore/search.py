@@ -20,7 +20,7 @@ from raft_actors.recording.schema import SKEW_CLOCK
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import Outline, first_run
 from raft_actors.simulation.explore.report import NO_STORY, code_of, code_of_search, format_report, message_of_flaw
-from raft_actors.simulation.explore.schedule import RUNS_MAX, crash_trials, trials
+from raft_actors.simulation.explore.schedule import RUNS_MAX, crash_trials, member_trials, trials
 from raft_actors.simulation.explore.shrinking import shorten, shrink
 from raft_actors.simulation.explore.story import frame_of, run_and_log_calls, text_of
 from raft_actors.simulation.explore.trial import Trial, TrialResult
@@ -51,6 +51,11 @@ def explore(
     members; slow down disks; lose, repeat and reorder messages; and stall tasks briefly, to reorder their calls. Each
     fault ends by itself. Most runs take frequent snapshots, unless `config` sets `snapshot_log_bytes`.
 
+    With `rules`, Raft itself is under test. The faults then hit only the members, and no crash point is tried. Most
+    runs separate the members at a write, and stop the leader a little later. Each run ends with the checks that
+    `simulate` applies to `rules`, after five more seconds for an election. So the scenario needs no assertion, only
+    several writes.
+
     Any error that leaves the scenario is a failure, and so is a member that was stopped for its state or for its
     class's error. After three seconds, the progress is printed to stderr.
 
@@ -79,7 +84,8 @@ def explore(
         What was tried without finding a failure, which is no proof that there is none: the number of "runs", of
         "crash_points" and of "crash_points_tried", and in "faults" how many of each kind took effect. If all crash
         points were tried, no single crash at a call breaks the first run's order of events. That excludes a crash
-        within one call of a C library, and such a library's files outside the run's new folders.
+        within one call of a C library, and such a library's files outside the run's new folders. With `rules`,
+        "elections" counts the leaders that took office after the first of their run.
 
     Raises:
         Counterexample: A run has failed. The message has the remaining faults, the calls to the store around them, and
@@ -91,7 +97,10 @@ def explore(
             a Ray call is outside a task, or is not simulated. Or Ray's tasks and actors neither call the store nor end
             a call before `heal`. Or a task changes its argument, its closure or a variable of your module that
             `sim.outside` has not wrapped, or changes the outside world twice without waiting. Or an outside object
-            hides its changes, as an open file does. Or the scenario fails with `batch_writes=False`.
+            hides its changes, as an open file does. Or the scenario fails with `batch_writes=False`. Or, with
+            `rules`, it writes nothing before `heal`.
+        SafetyViolation: The `rules` have failed before the scenario began, in a run's first election.
+        StartTimeout: The members of a run have not committed their first write.
     """
     __tracebackhide__ = True  # pytest then shows the user's line
     runs, seed = plain(runs), plain(seed)
@@ -122,12 +131,13 @@ def _search(
             run, story = _run_of(recorded), frame_of(steps)
             raise Counterexample(message, code=code, faults=[], runs=0, run=run, story=story) from flaw
     calm_runs = [(replace(calm, calm_s=first.ended_s), outline)]
-    if outline.unwaiting_tasks and calm.options.get("batch_writes", True):
+    if not calm.has_rules and outline.unwaiting_tasks and calm.options.get("batch_writes", True):
         second, unbatched = _unbatched_run(first, outline)
         if unbatched.crash_points.keys() != outline.crash_points.keys():
             calm_runs.append((replace(second.trial, calm_s=second.ended_s), unbatched))
-    crashes, others = crash_trials(*calm_runs), trials(*calm_runs[0])
-    effective, tried_count = Counter[str](), min(len(crashes), runs // 2)
+    crashes, others = crash_trials(*calm_runs), (member_trials if calm.has_rules else trials)(*calm_runs[0])
+    effective, tried_count = Counter[str](), 0 if calm.has_rules else min(len(crashes), runs // 2)
+    election_count = 0
     for number in range(1, runs + 1):
         is_crash = number % 2 == 1 and number // 2 < tried_count
         show(f"searching: run {number} of {runs}")
@@ -136,13 +146,16 @@ def _search(
             raise _counterexample(result, number, first, outline.length_s, record_dir, show)
         rows = [row for row in result.sim.faults.faults() if row["params"]["took_effect"] and row["kind"] != SKEW_CLOCK]
         effective.update(row["kind"] for row in rows)
+        if calm.has_rules:
+            election_count += int((result.sim.run.events["kind"] == "leader").sum()) - 1
         if is_crash and not rows:
             raise ConfigError(KEEPS_STATE.format(f"run {number}"))
     # Kills are planned by time, so one may have hit a task that leftover state had sent down another path.
     if tried_count and first_run(calm, AppliedCommands())[1].crash_points.keys() != outline.crash_points.keys():
         raise ConfigError(KEEPS_STATE.format("a last run without faults"))
     faults = dict(effective.most_common())
-    return {"runs": runs, "crash_points": len(crashes), "crash_points_tried": tried_count, "faults": faults}
+    tried = {"runs": runs, "crash_points": len(crashes), "crash_points_tried": tried_count, "faults": faults}
+    return {**tried, "elections": election_count} if calm.has_rules else tried
 
 
 def _unbatched_run(first: TrialResult, outline: Outline) -> tuple[TrialResult, Outline]:

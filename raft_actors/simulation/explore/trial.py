@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raft_actors.errors import ConfigError, PeerFailed
+from raft_actors.errors import ConfigError, PeerFailed, SafetyViolation, StartTimeout
 from raft_actors.faults.model.rules import ROLES
-from raft_actors.faults.random_lists import Entry
+from raft_actors.faults.random_lists import ELECTION_S, Entry
 from raft_actors.simulation.backends import without_real_stores
 from raft_actors.simulation.member_failures import member_failure
 from raft_actors.simulation.places import Place, deepest_place
@@ -25,6 +25,8 @@ SPARE_S: Final = 120
 """Virtual seconds that a run may take beyond its faults and the first run, which each kill of a task may repeat."""
 FIRST_RUN_S: Final = 300
 """The default time limit of the first run. With the hour of `simulate`, a deadlock would take minutes to report."""
+AFTERMATH_S: Final = 2 * ELECTION_S
+"""How long a run with a user's rules and with faults outlasts its scenario, which may not wait for any election."""
 ALSO_FAILURES: Final = ("Failed", "CancelledError")
 """The errors of pytest and asyncio that fail a test, although they are no `Exception`."""
 
@@ -40,6 +42,15 @@ class Trial:
     faults: Sequence[Entry] = ()
     calm_s: float | None = None
     """How long the run without faults took, once that is known."""
+
+    @property
+    def has_rules(self) -> bool:
+        """Whether Raft is under test, with a user's rules."""
+        return self.options.get("rules") is not None
+
+    @property
+    def has_aftermath(self) -> bool:
+        return self.has_rules and bool(self.faults)
 
     @property
     def arguments(self) -> dict[str, Any]:
@@ -74,7 +85,11 @@ class Trial:
             random.setstate(outer_state)
 
     def _simulate(self, record_dir: str | None, is_exact: bool) -> TrialResult:
-        sim = simulate(**self.arguments, record_dir=record_dir)
+        try:
+            sim = simulate(**self.arguments, record_dir=record_dir)
+        except (SafetyViolation, StartTimeout) as failure:
+            failure.add_note(f"This happened before the scenario began, in simulate(seed={self.seed}, ...).")
+            raise
         sim._ray.variables.is_exact = is_exact
         if self.faults:
             sim.faults._play_random(self.faults)
@@ -84,6 +99,8 @@ class Trial:
             with without_real_stores(sim._time.note_misuse), sim:
                 try:
                     _reject_unstarted(self.scenario(sim), sim)
+                    if self.has_aftermath:
+                        sim.sleep(AFTERMATH_S)
                 finally:
                     ended_s = sim.now_s
         except BaseException as failure:
@@ -92,7 +109,8 @@ class Trial:
             error = failure
         if (misuse := sim._time.misuse) is not None:
             raise ConfigError(f"the scenario cannot be explored: {misuse}") from misuse
-        stopped = None if error is None else member_failure(sim._world)
+        # Unsafe rules also make the members' states differ, which is then not the state machine's fault.
+        stopped = None if error is None or isinstance(error, SafetyViolation) else member_failure(sim._world)
         return TrialResult(self, sim, ended_s, error, stopped)
 
 
