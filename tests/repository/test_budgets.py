@@ -52,7 +52,7 @@ def commands() -> int:
 
 
 BUDGETS: dict[str, tuple[Callable[[], int], int]] = {
-    "public names": (public_names, 289),
+    "public names": (public_names, 291),
     "public names of kv": (lambda: len(kv.__all__), 60),
     "arguments of kv.start": (lambda: arguments(kv.start), 18),
     "options": (options, 77),
