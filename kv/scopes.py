@@ -4,8 +4,8 @@ From its grant to its release, a lock fences every change that its holder makes.
 generator that took the lock, with the asyncio tasks that inherit its context. So a lock's `LockScope` is kept in the
 context (`contextvars`), and under the generators that were running at the grant (raft_actors/common/generators.py).
 
-A block fences all clients of its store. An `acquire` fences only its own client, because a Ray worker runs later tasks
-in the same context. It also spares a call with its own `fence=`, whose caller may hold many independent locks.
+It fences all clients of its store. An `acquire` spares a call with its own `fence=`, whose caller may hold many
+independent locks. A Ray worker runs all its tasks in one context, so a task's end removes the fences from there.
 
 There is no mutex, because a signal handler or a finalizer may write, acquire or release.
 """
@@ -16,8 +16,9 @@ import logging
 from collections.abc import Iterable
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary
 
+from raft_actors.client.submitted import AFTER_TASK
 from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.common.generators import ByGenerator, is_entering, own_frames, running_generators
 from raft_actors.kv.errors import LeaseEnded
@@ -32,14 +33,15 @@ WARNINGS_MAX: Final = 100
 class LockScope(LeaseToken):
     """An exclusive permit, as the fence of the code that has taken it. `held` is its `HeldLease` (recipes/lease.py)."""
 
-    def __init__(self, held: Any, *, is_block: bool) -> None:
+    def __init__(self, held: Any, ender: object = None) -> None:
         super().__init__(held.leases.group, held.id)
         self.held: Final = held
-        self.is_block: Final = is_block
-        self.calls: Final = held.leases.calls
-        self.lock: Final = self.calls.store_key, held.name
-        self.owner_id: int | None = None
-        """The `id` of what must end the block: the frame with its `with` statement, or its exit stack."""
+        self.is_block: Final = ender is not None
+        self.lock: Final = held.leases.calls.store_key, held.name
+        self.owner_id: Final = id(ender)
+        """Of what must end the block: the frame with its `with` statement, or its exit stack."""
+        self.until_end: Final = [] if self.is_block else [self]
+        """What a context keeps of an `acquire`. So a dropped permit still fences, and a released one is freed."""
         self.generators = running_generators()
         self._writes = held.writes
         self._is_void = False
@@ -50,7 +52,7 @@ class LockScope(LeaseToken):
         """True until the holder begins to release the lock. For a block, also permanently if the lock was lost."""
         held = self.held
         if not self.is_block:
-            return not (held.needs_no_release or self._is_void or self.calls.is_closed)
+            return not (held.needs_no_release or self._is_void)
         return not self._is_void and (not (held.is_given_up or held.is_released) or held.loss() is not None)
 
     def leave_generators(self) -> None:
@@ -60,6 +62,7 @@ class LockScope(LeaseToken):
     def end(self) -> None:
         """Ends the fence in every context."""
         self._is_void = True
+        self.until_end.clear()
         self.leave_generators()
 
     def _require_alive(self) -> None:
@@ -73,7 +76,7 @@ class LockScope(LeaseToken):
         return self.lost()
 
     def lost(self) -> LeaseEnded:
-        origin, end = ("the enclosing block", "leave the block") if self.is_block else ("acquire()", "release it")
+        origin, end = ("the enclosing block", "leave the block") if self.is_block else ("acquire()", "call release()")
         error: LeaseEnded = self.held.ended_error(
             f"the lock {self.held.name!r} of {origin}, under which this call or its task began, is no longer held, so "
             f"nothing was written: {end} and acquire the lock again, or pass fence=None to a write that does not need "
@@ -85,8 +88,7 @@ class LockScope(LeaseToken):
 class _Link(NamedTuple):
     """The scopes of `acquire` form a linked list, so that a task collects any number of permits in linear time."""
 
-    scope: ref[LockScope]
-    """Weak, or a forgotten permit would keep its client alive. That client keeps the scope until the release."""
+    until_end: list[LockScope]
     older: _Link | None
     spare: int
     """How many links may be added before the released ones are removed."""
@@ -109,12 +111,7 @@ def of_call(calls: Any, fence: Fence) -> list[LockScope]:
     store_key, found = calls.store_key, dict[LockScope, None]()
     in_context = [*_BLOCKS.get(), *_acquired()] if fence is USE_DEFAULT and _ACQUIRED.get() else _BLOCKS.get()
     for scopes in (in_context, _IN_GENERATORS.running()) if _IN_GENERATORS else (in_context,):
-        own = [
-            scope
-            for scope in scopes
-            if (scope.lock[0] == store_key if scope.is_block else scope.calls is calls and fence is USE_DEFAULT)
-            and scope.applies
-        ]
+        own = [s for s in scopes if s.lock[0] is store_key and (s.is_block or fence is USE_DEFAULT) and s.applies]
         found |= dict.fromkeys(own if len(own) < 2 else _without_superseded(own))
     return [*found]
 
@@ -135,8 +132,8 @@ def open_acquired(held: Any) -> LockScope:
     """Makes the permit fence the calling code, until its release."""
     if (older := _ACQUIRED.get()) is not None and not older.spare:
         older = _relink(_acquired())
-    scope = LockScope(held, is_block=False)
-    _ACQUIRED.set(_Link(ref(scope), older, 0 if older is None else older.spare - 1))
+    scope = LockScope(held)
+    _ACQUIRED.set(_Link(scope.until_end, older, 0 if older is None else older.spare - 1))
     return scope
 
 
@@ -144,7 +141,7 @@ def _acquired() -> list[LockScope]:
     """Returns this context's scopes of `acquire`, newest first, and forgets those that were released."""
     scopes, link = [], _ACQUIRED.get()
     while link is not None:
-        scopes.append(link.scope())
+        scopes.append(next(iter(link.until_end), None))
         link = link.older
     if len(live := [scope for scope in scopes if scope is not None and scope.applies]) < len(scopes):
         _relink(live)
@@ -154,9 +151,17 @@ def _acquired() -> list[LockScope]:
 def _relink(scopes: list[LockScope]) -> _Link | None:
     link = None
     for count, scope in enumerate(reversed(scopes), 1):
-        link = _Link(ref(scope), link, count)
+        link = _Link(scope.until_end, link, count)
     _ACQUIRED.set(link)
     return link
+
+
+def _leave_all() -> None:
+    _BLOCKS.set(())
+    _ACQUIRED.set(None)
+
+
+AFTER_TASK.append(_leave_all)
 
 
 class LockBlock:
@@ -166,8 +171,8 @@ class LockBlock:
     whose garbage collection would end the block.
     """
 
-    def __init__(self, held: Any) -> None:
-        self.scope: Final = LockScope(held, is_block=True)
+    def __init__(self, held: Any, ender: object) -> None:
+        self.scope: Final = LockScope(held, ender)
         self._is_in_stream = not all(map(is_entering, self.scope.generators))
         # A task that has outlived a lost block is no longer fenced by it once it has the same lock itself.
         enclosing = (s for s in _BLOCKS.get() if s.applies and (s.lock != self.scope.lock or s.held.is_in_block))

@@ -20,6 +20,7 @@ from raft_actors import backends
 from raft_actors.backends import Precedence, ProvidedBackend, StoreBackend
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient, end_client
+from raft_actors.client.submitted import apart
 from raft_actors.common.clock import NO_LEASE
 from raft_actors.errors import ConfigError, UnknownStore
 from raft_actors.kv.config import Config, Limits
@@ -167,7 +168,8 @@ def installed(stand_in: StandIn, *, any_name: bool) -> Iterator[None]:
         )
     backends.install(scope := InMemory(stand_in, any_name=any_name))
     try:
-        yield
+        with apart(stand_in.name):
+            yield
     finally:
         # A client checks its scope and creates its sender under the lock that `end_client` takes. So a sender either
         # exists when `end_client` runs, or is never created. Only then may another store take the name.
@@ -181,7 +183,8 @@ def scoped_on_ray(name: str) -> Iterator[StoreScope]:
     """Gives a test's store on Ray a scope. End the scope in the block, and only then shut the store down."""
     backends.install(scope := StoreScope(name))
     try:
-        yield scope
+        with apart(name):
+            yield scope
     finally:
         scope.end()
         backends.uninstall(scope)

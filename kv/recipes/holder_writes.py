@@ -1,4 +1,4 @@
-"""Keeps a release or an acknowledgement behind its holder's writes, and finds the failures that forbid the latter.
+"""Keeps a release or an acknowledgement behind its holder's writes, and reports those that have failed unread.
 
 A release is urgent, so it would overtake unfinished writes, and the store would then reject them. It therefore follows
 the calls that depend on the lease, and the writes that the holder has submitted since the grant.
@@ -10,16 +10,16 @@ waited for a write also finds its failure.
 from __future__ import annotations
 
 import contextlib
-import copy
 import math
 from concurrent.futures import Future
 from functools import partial
 
 from raft_actors.client.futures import this_thread
 from raft_actors.client.sender import GroupClient
-from raft_actors.client.submitted import LEAVING_S, POLL_S, Work
+from raft_actors.client.submitted import LEAVING_S, POLL_S, Work, report, take_error
 from raft_actors.client.timeouts import UseDefault
 from raft_actors.common.clock import TimeLimit
+from raft_actors.common.generators import current_caller
 from raft_actors.kv.calls import NEVER, Calls, Late, LoopWaiter, ThreadWaiter, Waiter, run
 from raft_actors.network.disconnecting import postpone_abort
 
@@ -51,8 +51,15 @@ class HolderWrites(Work):
         self.is_in_block = False
         if isinstance(failure, Exception | None):
             await self.wait(waiter, NEVER, math.inf)
-        if failure is None and (unread := await self.take_failure(waiter, None)) is not None:
+        if failure is not None:
+            self.report(failure, is_redone=True)
+        elif (unread := await self.take_failure(waiter, None)) is not None:
             raise unread
+
+    def report(self, error: BaseException | None, *, is_redone: bool) -> None:
+        """Raises this work's first unread failure, or notes it on `error`. See `submitted.report`."""
+        if failed := self.failures():
+            report(failed, current_caller(), error, is_redone=is_redone)
 
     def finished(self, client: GroupClient) -> Future[bytes]:
         """Returns a future that ends once the writes that are unfinished now have ended, with whatever outcome."""
@@ -77,7 +84,7 @@ class HolderWrites(Work):
         return future.done()
 
     async def take_failure(self, waiter: Waiter, timeout_s: float | UseDefault | None) -> Exception | None:
-        """Returns the error of this work's first write that has failed unread. `close` will not report it again.
+        """Returns the error that refuses this work's acknowledgement: that of its first write that has failed unread.
 
         A callback reads its future, so this first waits for those of the failed writes, for at most `LEAVING_S`. A
         callback cannot wait for those that are queued behind it, and leaves their writes to them.
@@ -91,12 +98,6 @@ class HolderWrites(Work):
         while any(write.has_callback for write in failed) and not (deadline.has_passed or this_thread.is_in_callback):
             await waiter.sleep(POLL_S)
             failed = self.failures()
-        for write in failed:
-            write.mark_reported(is_raised=True)
-        first = next((copy.copy(failure) for write in failed if (failure := write.failure) is not None), None)
-        if first is not None:
-            first.add_note(
-                "This is the error of a submitted write whose future nobody has read, so nothing was acknowledged: "
-                "to handle such an error yourself, call result() on the future before the work ends."
-            )
+        if (first := take_error(failed, current_caller())) is not None:
+            first.add_note("Because of it, nothing was acknowledged.")
         return first

@@ -35,6 +35,7 @@ from raft_actors.simulation.ray_calls import internals, objects
 from raft_actors.simulation.ray_calls.calls import NOT_AN_ERROR, RemoteCall, checked_options, exit_as_a_crash, finish
 from raft_actors.simulation.ray_calls.gate import reject
 from raft_actors.simulation.ray_calls.objects import Outcome, RayWorker, RefOrHandle, calling_worker, failure, loss
+from raft_actors.simulation.tasks.process import ending_as_on_ray
 from raft_actors.simulation.tasks.retries import Retries
 from raft_actors.simulation.tasks.variables import swap
 
@@ -229,7 +230,7 @@ class Actor:
             swap(own := {(base, name): value for base, name, value in attributes})
             self.task.process.own_variables = own | self.task.process.own_variables
             cls: Any = type(self.cls)(self.cls.__name__, (self.cls,), {"__module__": self.cls.__module__, **methods})
-            with exit_as_a_crash():
+            with nullcontext() if self.is_async else ending_as_on_ray(is_method=True), exit_as_a_crash():
                 if not inspect.iscoroutinefunction(cls.__init__):
                     return self._creation.invoke(cls)
                 await self._creation.invoke((instance := cls.__new__(cls)).__init__)

@@ -5,18 +5,17 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
 from ray.exceptions import TaskCancelledError
 
-from raft_actors.client.submitted import finish_task
 from raft_actors.common.signatures import signature_of
 from raft_actors.simulation.ray_calls.gate import reject
 from raft_actors.simulation.ray_calls.objects import Outcome, Parcel, RayWorker, Ref, calling_worker, failure
-from raft_actors.simulation.tasks.process import ProcessEnded, TaskProcess
+from raft_actors.simulation.tasks.process import ProcessEnded, TaskProcess, ending_as_on_ray
 from raft_actors.simulation.tasks.retries import Retries
 
 HONOURED: Final = (
@@ -125,11 +124,9 @@ class RemoteCall:
         is_async = self.actor is not None and self.actor.is_async
         self._running_in = calling_worker().process, asyncio.current_task() if is_async else None
         try:
-            with exit_as_a_crash():
+            with nullcontext() if is_async else ending_as_on_ray(is_method=self.actor is not None), exit_as_a_crash():
                 value = self.invoke(function := find())
                 value = await value if inspect.iscoroutinefunction(function) else value
-            if not is_async:
-                finish_task(is_method=True)  # waits for the clients that the call has created, as on Ray
             may_retry = False
             if self.is_cancelled and self.actor is not None and not is_async:
                 return [TaskCancelledError] * count

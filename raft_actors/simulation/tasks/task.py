@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -12,7 +13,6 @@ from typing import Any, Final, cast
 from ray.exceptions import WorkerCrashedError
 from ray.remote_function import RemoteFunction
 
-from raft_actors.client.submitted import finish_task
 from raft_actors.cluster.caller.group import AsyncGroup, Group
 from raft_actors.errors import ConfigError, WrongArgumentType
 from raft_actors.kv.client import AsyncClient, Client
@@ -20,7 +20,7 @@ from raft_actors.kv.recipes.election import AsyncElection, Election
 from raft_actors.kv.recipes.handle import Handle
 from raft_actors.simulation.ray_calls import internals
 from raft_actors.simulation.tasks.files import STEP_S
-from raft_actors.simulation.tasks.process import TaskProcess, requester_of
+from raft_actors.simulation.tasks.process import TaskProcess, ending_as_on_ray, requester_of
 from raft_actors.simulation.tasks.retries import TASK_RETRIES, USED_UP, Retries, with_reason
 from raft_actors.simulation.virtual_time import VirtualTime
 
@@ -155,9 +155,8 @@ class SimulatedTask:
         self.has_begun = True
         value, error = None, None
         try:
-            value = self._call(process)
-            if not (self.is_plain or self.is_remote):
-                finish_task(is_method=True)  # a function with `@ray.remote` waits for its submitted writes, as on Ray
+            with contextlib.nullcontext() if self.is_plain or self.is_remote else ending_as_on_ray(is_method=False):
+                value = self._call(process)
             if (process.ray.outside or not process.ray.batch_writes) and not self.is_remote:
                 process.wait_until(None, STEP_S)  # as before a reply, a kill can follow the last change
         except BaseException as failure:

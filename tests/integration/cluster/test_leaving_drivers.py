@@ -5,7 +5,6 @@ The stores never upload by themselves, so only a flush brings a write into the a
 
 from __future__ import annotations
 
-import logging
 import secrets
 import signal
 import subprocess
@@ -188,21 +187,6 @@ def test_a_task_returns_after_its_submitted_writes(archived: Archived, caller: s
             while was_unfinished is None:
                 was_unfinished = ray.get(remote.remote(), timeout=PATIENCE_S)
         assert (reader.get(caller)[0], was_unfinished) == (10, True)
-
-
-@SLOW
-def test_a_tasks_failed_write_is_logged_when_it_returns(archived: Archived, tmp_path: Path) -> None:
-    name, path = archived.name, tmp_path / "log"
-
-    @ray.remote(max_calls=2)
-    def task() -> None:
-        logging.getLogger("raft_actors").addHandler(logging.FileHandler(path))
-        store = vars(kv)["failing"] = kv.connect(name, timeout_s=PATIENCE_S)
-        store.put("number", 1)
-        store.submit_append("number", [1])
-
-    ray.get(task.remote(), timeout=PATIENCE_S)
-    assert "TypeMismatch" in path.read_text()
 
 
 @SLOW

@@ -125,7 +125,7 @@ USES: dict[internals.PrivateAPI, Callable[[], object]] = {
     internals.DISCONNECT: lambda: internals.wrap_disconnect(lambda each: each),
     internals.WORKER_EXIT: lambda: internals.before_worker_exit(lambda: None),
     internals.ACTOR_CALLS: lambda: internals.around_actor_calls(lambda call: call()),
-    internals.TASK_END: lambda: internals.after_each_task(lambda _: None),
+    internals.TASK_END: lambda: internals.after_each_task(lambda *_: None),
     internals.RAY_CLIENT: connection,
     internals.RAY_CLIENT_DISCONNECT: internals.ray_client_connection,
     internals.ZERO_COUNTS: lambda: internals.export_zero(None, {}),

@@ -9,6 +9,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
+from raft_actors.client.submitted import apart
 from raft_actors.kv.recipes import lease, renewal
 from tests.support.kv.apis import Api
 from tests.support.kv.clocks import Clocks, ManualRenewer
@@ -28,7 +29,7 @@ def clocks(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Clocks:
 
 @pytest.fixture
 def store(servers: WatchedServers, clocks: Clocks) -> Iterator[kv.Client]:
-    with kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers)) as given:
+    with apart("test"), kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers)) as given:
         yield given
 
 

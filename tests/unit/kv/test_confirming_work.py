@@ -131,9 +131,9 @@ SUBMITTERS = "holder", "finished child", "running child", "stranger", "earlier",
 
 @pytest.mark.parametrize("who", SUBMITTERS)
 @pytest.mark.parametrize("confirm", [*ACKS, lock_block, release])
-def test_only_its_own_unread_failure_refuses_an_ack(sim: Any, confirm: Any, who: str) -> None:
+def test_only_its_own_unread_failure_is_raised(sim: Any, confirm: Any, who: str) -> None:
     store, futures, heard = with_jobs(sim.connect()), list[Future[int]](), list[object]()
-    is_refused = (who == "holder" and confirm in ACKS) or (who == "finished child" and confirm in BLOCKS)
+    is_refused = who == "holder" or (who == "finished child" and confirm in (*BLOCKS, lock_block))
 
     async def submit(after: asyncio.Event | None = None, then_s: float = 0) -> None:
         if after is not None:
@@ -162,7 +162,8 @@ def test_only_its_own_unread_failure_refuses_an_ack(sim: Any, confirm: Any, who:
 
         if who == "earlier":
             await submit()
-        with pytest.raises(TypeMismatch, match="nothing was acknowledged") if is_refused else contextlib.nullcontext():
+        words = "nothing was acknowledged" if confirm in ACKS else "nobody has read"
+        with pytest.raises(TypeMismatch, match=words) if is_refused else contextlib.nullcontext():
             await confirm(store, body)
         assert futures[0].done()
         assert heard or who != "callback" or confirm not in ACKS
@@ -404,10 +405,7 @@ def test_a_shutdown_ends_the_wait_with_the_writes_error(confirm: str) -> None:
 def test_a_cancelled_ray_task_does_not_wait() -> None:
     with testing.memory_store(), kv.connect() as store, answers_held_back():
         future = store.submit_put("result", 1, timeout_s=LONG_S)
-        try:
-            raise KeyboardInterrupt
-        except KeyboardInterrupt:
-            submitted.finish_task(is_method=False)
+        submitted.finish_task(False, KeyboardInterrupt())
         assert not future.done()
 
 

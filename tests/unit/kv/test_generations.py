@@ -292,4 +292,4 @@ class TestAHandleOrANumber:
 
 def test_a_stores_flush_is_never_shed(store: kv.Client) -> None:
     """It waits for the bucket, so failing it early would make room for nothing."""
-    assert not store._requests.flush().is_sheddable
+    assert not store._requests.flush(lambda: None).is_sheddable

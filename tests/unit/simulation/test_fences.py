@@ -134,13 +134,12 @@ class TestARelease:
             futures = submit_slowly(store, lease=lease)
         assert all(future.result() for future in futures)
 
-    def test_leaves_a_failed_write_for_the_close_to_report(self, sim: Sim) -> None:
+    def test_raises_a_failed_write_so_that_the_close_does_not(self, sim: Sim) -> None:
         store = sim.connect()
         store.put("a", 1)
-        with store.lease():
+        with pytest.raises(kv.errors.TypeMismatch, match="nobody has read"), store.lease():
             store.submit_append("a", "text")
-        with pytest.raises(kv.OperationError, match="nobody has read"):
-            store.close()
+        store.close()
 
     @pytest.mark.parametrize("is_claim", [False, True])
     def test_outlasts_an_outage_of_the_store_if_the_client_has_no_timeout(self, sim: Sim, is_claim: bool) -> None:

@@ -343,14 +343,45 @@ def test_a_rejected_claim_keeps_the_claim_that_it_would_acknowledge(store: kv.Cl
 
 
 class TestALostAcquire:
-    def test_spares_other_clients_and_writes_with_their_own_fence(self, store: kv.Client) -> None:
+    def test_fences_all_clients_but_spares_writes_with_their_own_fence(self, store: kv.Client) -> None:
         lost, other = store.lock("x").acquire(), store.lock("y").acquire()
         revoke(store, lost)
-        kv.connect().put("another client", 1)
         store.put("own fence", 1, fence=other)
-        with pytest.raises(kv.LeaseEnded, match="release it and acquire the lock again"):
-            store.put("k", 1)
+        for client in (store, kv.connect()):
+            with pytest.raises(kv.LeaseEnded, match=r"lock 'x' .* call release\(\) and acquire the lock again"):
+                client.put("k", 1)
+        assert "k" not in store
         lost.release()
+        kv.connect().put("k", 1)
+
+    def test_spares_other_stores_and_the_next_tests_store(self) -> None:
+        with memory_store("jobs") as first, memory_store("other") as other:
+            revoke(first, held := kv.connect("jobs").lock("x").acquire())
+            held._held.mark_ended()  # as a renewal would
+            held._held.mark_settled()
+            other.put("k", 1)
+        with memory_store("jobs") as second:
+            second.put("k", 1)
+        held.release()
+
+    def test_outlives_its_dropped_client(self, store: kv.Client) -> None:
+        def stall() -> None:
+            revoke(store, held := kv.connect().lock("x").acquire())
+            held._held.mark_ended()  # as a renewal would
+            del held
+            gc.collect()
+            store.put("k", 1)
+
+        with pytest.raises(kv.LeaseEnded):
+            contextvars.copy_context().run(stall)
+
+    @pytest.mark.parametrize("is_closed_by_holder", [True, False])
+    def test_ends_with_its_client_unless_the_holder_works_on(self, store: kv.Client, is_closed_by_holder: bool) -> None:
+        held = (client := kv.connect()).lock("x").acquire()
+        client.close() if is_closed_by_holder else in_thread(client.close)
+        with contextlib.nullcontext() if is_closed_by_holder else pytest.raises(kv.LeaseEnded):
+            store.put("k", 1)
+        held.release()
         store.put("k", 1)
 
     @pytest.mark.parametrize("end", [lambda held: in_thread(held.release), crash], ids=["another thread", "crash"])
@@ -647,6 +678,10 @@ NESTED: dict[str, Callable[[kv.Client], Any]] = {
     "acquire in a block": lambda s: list(nest(s.lock("x"), acquired(s.lock("x")))),
     "a semaphore's acquire in a block": lambda s: list(nest(s.lock("x"), acquired(s.semaphore("x", permits=1)))),
     "elections": lambda s: s.election("x").run(lambda _: s.election("x").run(print)),
+    "a permit's block": lambda s: list(nest(s.lock("x").acquire(), s.lock("x", timeout_s=60))),
+    "a tried permit's block": lambda s: list(nest(s.lock("x").try_acquire(), s.lock("x", timeout_s=60))),
+    "a wrapped permit's block": lambda s: list(nest(wrapper(s.lock("x").acquire()), s.lock("x", timeout_s=60))),
+    "acquire in a permit's block": lambda s: list(nest(s.lock("x").acquire(), acquired(s.lock("x")))),
 }
 
 
@@ -659,9 +694,11 @@ class TestABlockOfTheSameLock:
         assert sim.now_s < 5
         assert store.contenders() == []
 
-    def test_raises_in_a_coroutine_too(self, sim: Any) -> None:
+    @pytest.mark.parametrize("is_permit", [False, True])
+    def test_raises_in_a_coroutine_too(self, sim: Any, is_permit: bool) -> None:
         async def main(store: kv.AsyncClient) -> None:
-            async with async_wrapper(store.lock("x")), store.lock("x"):
+            outer = await store.lock("x").acquire() if is_permit else async_wrapper(store.lock("x"))
+            async with outer, store.lock("x", timeout_s=60):
                 pass
 
         with pytest.raises(kv.InvalidArgument, match="not reentrant"):
