@@ -214,12 +214,6 @@ def test_tenants_with_uuids_as_namespaces_do_not_share_a_state(store: kv.Client)
     carts = [actor_class.options(name="cart", namespace=str(uuid.uuid4())).remote() for _ in range(2)]
     assert [get(cart.add.remote()) for cart in carts * 2] == [1, 1, 2, 2]
 
-    def former_key(_: object) -> str | None:
-        (host := ray_process.RayProcess()).default_key()
-        return host.former_key
-
-    assert get(carts[0].__ray_call__.remote(former_key)) == "cart"
-
     def check(_: object, other_id: str) -> Any:
         host = ray_process.RayProcess()
         return (

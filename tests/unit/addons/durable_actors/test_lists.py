@@ -11,10 +11,8 @@ import logging
 import operator
 import pickle
 import random
-import re
 import sys
 import threading
-import time
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -27,8 +25,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.addons.durable_actors.errors import MigrationFailed
-from raft_actors.addons.durable_actors.process import advice
-from raft_actors.addons.durable_actors.state.changes import entries, entry_cost, items
+from raft_actors.addons.durable_actors.state.changes import entries, items
 from raft_actors.addons.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.addons.durable_actors.table import UnreadEntry
 from raft_actors.kv.pickling import classes
@@ -74,7 +71,7 @@ def unpickled_count(actor: Any) -> int:
 
 def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     texts = [each.getMessage() for each in caplog.records if each.levelno == logging.WARNING]
-    return [each for each in texts if not any(x in each for x in ("continues from", "each save", "is slowed by"))]
+    return [each for each in texts if not any(x in each for x in ("continues from", "each save"))]
 
 
 def outcome(function: Callable[[Any], Any], sequence: Any) -> Any:
@@ -641,83 +638,10 @@ class TestAWholeItemIsShared:
         assert {each.split()[0] for each in warnings(caplog)} == {"Board.jobs", "Board.waiting"}
 
 
-class Costly(Message):
-    """Its pickling takes as many seconds on the fake CPU clock as `parts` says."""
-
-    clock_s = 0.0
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        Costly.clock_s += self.parts
-        return Costly, (self.parts,)
-
-
-def slowed(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """Returns what each warning of costly sharing names."""
-    return sorted(re.findall(r"is slowed by the (\w+ of \S+)", caplog.text))
-
-
-class TestCostlySharing:
-    @pytest.fixture(autouse=True)
-    def fake_cpu_clock(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(time, "thread_time", lambda: Costly.clock_s)
-
-    @staticmethod
-    def post(actor: Any, count: int, author: Callable[[Any], Any] = lambda self: self.other) -> None:
-        actor.run(lambda self: setattr(self, "other", self.other or Message([])))
-        actor.run(lambda self: self.items.extend({"author": author(self)} for _ in range(count)))
-
-    def test_a_hundred_shared_items_get_one_warning_in_each_process(self, caplog: pytest.LogCaptureFixture) -> None:
-        self.post(actor := release(), 99)
-        assert not slowed(caplog)
-        self.post(actor, 1)
-        assert slowed(caplog) == ["items of Chat.items"]
-        assert "(now 100): store a key in place of the shared object, or use a plain list" in caplog.text
-        self.post(actor, 1)
-        advice.WARNED.clear()
-        release()
-        assert slowed(caplog) == ["items of Chat.items"] * 2
-
-    def test_the_lists_of_one_attribute_count_together(self, caplog: pytest.LogCaptureFixture) -> None:
-        actor = release(lambda: [kv.List() for _ in range(50)])
-        actor.run(lambda self: setattr(self, "other", Message([])))
-        actor.run(lambda self: [room.extend([self.other] for _ in range(2)) for room in self.items])
-        assert slowed(caplog) == ["items of Chat.items"]
-
-    @pytest.mark.parametrize("cure", [list, lambda items: kv.List({"author": "ann"} for _ in items)])
-    def test_each_cure_works(self, cure: Any, caplog: pytest.LogCaptureFixture) -> None:
-        self.post(release(), 100)
-        advice.WARNED.clear()
-        caplog.clear()
-        actor = release(partial(cure, ()), version=2, migrate=lambda saved, _: saved | {"items": cure(saved["items"])})
-        self.post(actor, 100, lambda self: self.items[0]["author"])
-        assert (actor.run(lambda self: len(self.items)), watched_count(actor)) == (200, 0)
-        assert slowed(caplog) + warnings(caplog) == []
-
-    def test_a_table_and_a_list_are_both_named_and_plain_containers_cure_both(self, caplog: Any) -> None:
-        def submit_many(self: Any) -> None:
-            self.waiting.extend(self.jobs.setdefault(number, []) for number in range(100))
-
-        board(list, dict, key="plain").run(submit_many)
-        assert not slowed(caplog)
-        board().run(submit_many)
-        assert slowed(caplog) == ["entries of Board.jobs", "items of Board.waiting"]
-        assert ["use a plain dict" in each for each in caplog.messages if "Board.jobs" in each] == [True]
-
-    @pytest.mark.parametrize(("shared_s", "private_s", "is_slow"), [(0.004, 0, True), (0.0001, 1, False)])
-    def test_only_the_time_of_shared_items_counts(
-        self, shared_s: float, private_s: float, is_slow: bool, caplog: pytest.LogCaptureFixture
-    ) -> None:
-        """One pickling takes less than the limit, and a dirty check pickles a shared item several times."""
-        self.post(actor := release(), 1, lambda self: [self.other, Costly(shared_s)])
-        for _ in range(entry_cost.ALIASES_SLOW_COUNT):
-            assert not slowed(caplog)
-            actor.run(lambda self: self.items.append(Costly(private_s)))
-        assert slowed(caplog) == ["items of Chat.items"] * is_slow
-
-    def test_a_result_that_holds_many_items_gets_no_warning(self, caplog: pytest.LogCaptureFixture) -> None:
-        actor = release(lambda: kv.List(messages(200)))
-        assert [len(actor.run(lambda self: self.items[:])) for _ in range(3)] == [200] * 3
-        assert slowed(caplog) + warnings(caplog) == []
+def test_a_result_that_holds_many_items_gets_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    actor = release(lambda: kv.List(messages(200)))
+    assert [len(actor.run(lambda self: self.items[:])) for _ in range(3)] == [200] * 3
+    assert warnings(caplog) == []
 
 
 class TestConversion:

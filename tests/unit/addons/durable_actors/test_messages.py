@@ -1730,21 +1730,6 @@ def test_the_switch_of_a_copy_removes_a_timer_that_is_set_meanwhile(
 # -- advice -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_timer_of_the_event_loop_gets_a_warning(store: kv.Client, caplog: pytest.LogCaptureFixture) -> None:
-    class Kettle:
-        async def boil(self) -> None:
-            asyncio.get_running_loop().call_later(60, print)
-
-    class Restoring(Kettle):
-        def __setstate__(self, state: dict[str, Any]) -> None:
-            vars(self).update(state)
-
-    diary(Kettle), diary(Restoring, key="restoring"), diary(AsyncDiary, key="cured")
-    [warning] = caplog.messages
-    assert warning.startswith("Kettle.boil uses loop.call_later")
-    assert "kv.send" in warning
-
-
 @pytest.mark.parametrize(
     ("payment_id", "paid"),
     [

@@ -818,6 +818,7 @@ def test_an_unsupported_class_is_rejected_when_it_is_defined() -> None:
         "the store's name": lambda: kv.durable(store=object()),  # type: ignore[call-overload]
         "key=": lambda: kv.durable(key=""),
         "transient=": lambda: kv.durable(transient="model"),
+        r"@kv\.stale": lambda: kv.durable(consistency="stale"),  # type: ignore[call-overload]
         "version=": lambda: kv.durable(version=0),
         "keep_after_start_s=": lambda: kv.durable(keep_after_start_s=-1),
         "no argument": lambda: kv.once(by="self")(lambda self, task: None),

@@ -30,7 +30,7 @@ from raft_actors.addons.durable_actors.process import ray_objects, ray_process
 from raft_actors.addons.durable_actors.store import unreserved
 from tests.support import error_cases
 from tests.support.addons import durable_errors
-from tests.support.addons.durable import DurableRig, Exited, PlayedProcess, after, call, die, passes
+from tests.support.addons.durable import DurableRig, Exited, after, call, die, passes
 
 pytestmark = pytest.mark.usefixtures("rig")
 
@@ -253,22 +253,6 @@ def put_a_state_of_format_1(store: kv.Client) -> None:
     unreserved(store).put(
         ".durable/actors/it", {"format": 1, "class": "First", "version": 1, "fields": {"names": "value"}}
     )
-
-
-def test_an_actor_whose_key_has_gained_its_namespace_does_not_start_empty_beside_its_old_state(
-    store: kv.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    put_a_state_of_format_1(store)
-    monkeypatch.setattr(PlayedProcess, "former_key", "it")
-    monkeypatch.setattr(PlayedProcess, "default_key", lambda _: "tenant/it")
-    tenant = First()
-    with pytest.raises(kv.errors.IncompatibleVersion, match="pass key='it'"):
-        tenant.add("x")
-    kv.delete_durable(store, "it")
-    with monkeypatch.context() as neighbour:  # a state of the present format is another actor's
-        neighbour.setattr(PlayedProcess, "default_key", lambda _: "it")
-        First().add("y")
-    assert tenant.add("x") == 1
 
 
 def test_a_state_from_before_the_first_release_is_rejected_until_it_is_deleted(store: kv.Client) -> None:
