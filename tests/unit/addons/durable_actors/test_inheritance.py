@@ -198,6 +198,26 @@ def test_only_the_first_start_of_an_undecided_actor_announces_the_question(
     assert caplog.text.count("in a later job it will not start") == len(advice.FOR_DOCTOR) == (not settings)
 
 
+@pytest.mark.parametrize(
+    ("settings", "has_operators", "level"),
+    [
+        ({"key": "it"}, True, "INFO"),
+        ({"key": lambda: "it"}, True, "INFO"),
+        ({"across_jobs": True}, True, "INFO"),
+        ({}, False, "INFO"),
+        ({}, True, "WARNING"),
+    ],
+)
+@pytest.mark.usefixtures("kv_store")
+def test_a_resume_warns_only_if_nobody_has_asked_for_it(
+    settings: dict[str, Any], has_operators: bool, level: str, caplog: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raft_actors.kv.stand_ins.InMemory.has_operators", has_operators)
+    caplog.set_level("INFO", "raft_actors.kv")
+    assert [progress(**settings).add() for _ in range(2)] == [1, 2]
+    assert [each.levelname for each in caplog.records if "continues from" in each.getMessage()] == [level]
+
+
 @pytest.mark.usefixtures("rig")
 def test_arguments_that_contradict_each_other_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(kv.errors.ConfigError, match="remove one of the two"):

@@ -105,7 +105,7 @@ def test_a_count_and_a_cycle_survive_restarts_without_a_warning(store: kv.Client
     turns = Turns()
     taken = [turns.take() for _ in range(4)] + [Turns().take() for _ in range(3)]
     assert taken == list(zip(range(1, 8), "abababa", strict=True))
-    assert [each for each in caplog.messages if "continues from the saved state" not in each] == []
+    assert caplog.messages == []
 
 
 def test_only_a_factory_like_that_of_init_is_replaced(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -445,6 +445,23 @@ class TestOtherWrites:
         run(use)
         assert store.contenders() == []
 
+    def test_a_token_may_be_taken_and_an_abort_does_not_return_it(self, store: kv.Client, api: Api, run: Any) -> None:
+        async def ask(t: Any) -> None:
+            assert await done(t.get("answer")) is None
+            await done(api.store.rate_limiter("vendor", per_s=0.001, burst=2).take(timeout_s=0))
+            t.put("answer", 1)
+
+        async def abort(t: Any) -> None:
+            await ask(t)
+            raise ZeroDivisionError
+
+        with pytest.raises(ZeroDivisionError):
+            run(abort)
+        run(ask)
+        assert store.get("answer") == 1
+        with pytest.raises(kv.errors.RateExceeded):
+            store.rate_limiter("vendor").take(timeout_s=0)
+
     def test_another_task_may_write(self, store: kv.Client) -> None:
         async def main() -> None:
             writing = asyncio.ensure_future(store.aio.put("a", 1))

@@ -19,7 +19,6 @@ from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_MAX
 from raft_actors.kv.server.machine import KVMachine
-from tests.support import error_cases
 from tests.support.client.world import FakeGroup, FakeServers
 from tests.support.kv.apis import outside
 
@@ -480,7 +479,7 @@ class TestCommit:
         for compare in (True, [3], kv.version_of("a"), kv.version_of("a") == -1, kv.version_of("a") == "x"):
             with pytest.raises(kv.InvalidArgument):
                 store.commit(compare=compare, then={"b": 1})  # type: ignore[arg-type]
-        with error_cases.VALUE_NOT_NATIVE.raises():
+        with pytest.raises(kv.errors.TypeMismatch, match="value_of cannot compare this object"):
             store.commit(compare=kv.value_of("a") == object())
         assert store.scan() == {}
 

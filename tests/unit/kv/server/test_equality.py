@@ -195,6 +195,17 @@ class TestAStoredPickle:
         assert found.value == plain
         assert store.commit(compare=kv.version_of("order") == found.version, **changes).held
 
+    def test_an_operand_that_needs_a_pickle_gets_advice_that_works(self, store: kv.Client) -> None:
+        store.put("k", Status.CANCELLED)
+        with pytest.raises(kv.errors.TypeMismatch, match=r"version_of.*store\.encode") as caught:
+            store.commit(compare=kv.value_of("k") == Status.CANCELLED)
+        assert "allow_pickle" not in str(caught.value)
+        found = store.get_versioned("k")
+        assert found is not None
+        assert found.value is Status.CANCELLED
+        assert store.commit(compare=kv.version_of("k") == found.version).held
+        assert store.commit(compare=kv.value_of("k") == store.encode(Status.CANCELLED)).held
+
     def test_missing_and_an_encoded_operand_are_compared(self, store: kv.Client) -> None:
         store.put("k", Status.CANCELLED)
         value = kv.value_of("k")
