@@ -116,7 +116,8 @@ def durable(
         key: The name under which the state is stored, or a function that computes this name from the constructor's
             arguments. The default is "namespace/name" of the Ray actor, or the actor's name alone in an anonymous
             namespace. The state of an actor without a name lasts as long as that actor. For an object that is not a Ray
-            actor, the default is the name of the class, and inside a Ray task or actor there is no default.
+            actor, the default is the name of the class. If its constructor is given arguments, or runs inside a Ray
+            task or actor, there is no default, and the constructor raises `ConfigError`.
         across_jobs: Whether a new actor continues from a state that another job has left under the actor's name. True
             needs a name or a `key`. False gives each new actor a state of its own, as if the actor had no name. With
             None, the constructor raises `DurableActorError` if it finds such a state, unless the class has a `key`, or

@@ -184,8 +184,6 @@ class ActorManifest:
     initial: dict[str, str] = field(default_factory=dict)
     """The attributes that `__init__` has created, each with the fingerprint (a hash) of its first value. A later start
     compares them, to notice that `__init__` has changed (start/versions.py)."""
-    arguments: dict[str, str] = field(default_factory=dict)
-    """For an object that is named after its class: its arguments' hashes, by parameter (start/own_state.py)."""
     replaced: tuple[str, ...] = ()
     """The ids of the Ray actors from which a later actor has taken the state, latest first. If Ray restarts such an
     actor, it finds its id here, and does not take the state back (start/succession.py)."""
@@ -217,8 +215,6 @@ class ActorManifest:
             "format": self.format,
             "initial": self.initial,
         }
-        if self.arguments:
-            value["arguments"] = self.arguments
         if self.cluster is not None:
             value["cluster"] = self.cluster
         if self.deployment is not None:
@@ -257,7 +253,6 @@ class ActorManifest:
                     attributes_subtree=attributes_subtree,
                     records_subtree=records_subtree,
                     initial=initial,
-                    arguments=dict(value.get("arguments", {})),
                     replaced=tuple(actor_id for actor_id in value.get("replaced", ()) if actor_id != BLANK_ACTOR_ID),
                     cluster=value.get("cluster"),
                     deployment=value.get("deployment"),

@@ -208,6 +208,31 @@ def test_an_unnamed_actor_keeps_references_and_handles_and_its_state_ends_with_i
     assert kv.read_durable(store, "app/named")["count"] == 2
 
 
+def test_a_key_for_the_test_alone_changes_no_actors_key(store: kv.Client) -> None:
+    @kv.durable(STORE, across_jobs=True, transient=("token",))
+    class Chat:
+        def __init__(self, token: str) -> None:
+            self.token, self.count = token, 0
+
+        def add(self) -> int:
+            self.count += 1
+            return self.count
+
+    with pytest.raises(kv.errors.ConfigError, match=r"class ChatInTest\(Chat\)"):
+        Chat("ann")
+    before = ray.remote(**RESTARTING)(Chat)
+
+    @kv.durable(STORE, key="Chat", across_jobs=True, transient=("token",))
+    class ChatInTest(Chat):
+        pass
+
+    assert [ChatInTest(token).add() for token in ("old", "new")] == [1, 2]
+    after = ray.remote(**RESTARTING)(Chat)
+    chats = [cls.options(name=user, namespace="app").remote(user) for cls, user in ((before, "ann"), (after, "bob"))]
+    assert [get(each.add.remote()) for each in chats] == [1, 1]
+    assert {each.key for each in kv.list_durable(store)} == {"Chat", "app/ann", "app/bob"}
+
+
 @pytest.mark.long
 def test_tenants_with_uuids_as_namespaces_do_not_share_a_state(store: kv.Client) -> None:
     actor_class = ray.remote(**RESTARTING)(counter_class())

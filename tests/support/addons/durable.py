@@ -174,7 +174,7 @@ class DurableRig:
     def make_client(self) -> GroupClient:
         return GroupClient(self.name, self.servers)
 
-    def choose_process(self, _: object) -> PlayedProcess:
+    def choose_process(self, _: object, **__: bool) -> PlayedProcess:
         is_restarted = any(int(each.actor_id, 16) == self.actor for each in self.processes)
         self.processes.append(PlayedProcess(self.actor, self.job, is_restarted=is_restarted))
         return self.processes[-1]

@@ -324,7 +324,7 @@ async def _start(
     # derives.
     cls: type = vars(type(facade)).get(ray_methods.RAYS_CLASS, type(facade))
     settings = getattr(cls, SETTINGS)
-    process = choose_process(facade)
+    process = choose_process(facade, has_arguments=bool(args or kwargs))
     construction = Construction(
         cls=actor_internals.users_class(cls),
         is_async=is_async_class(cls),
@@ -350,15 +350,27 @@ async def _start(
     await instance.start(waiter)
 
 
-def choose_process(facade: object) -> Process:
+_NEEDS_KEY: Final = (
+    "this {name} has arguments, but no key=, so it would share one state with every other {name} outside Ray: pass "
+    "key={name!r} to @kv.durable to keep that state, or key=lambda user: user for a state of each user. But if the "
+    "class also runs as a Ray actor or an entity, leave its decorator alone, because key= would replace their keys. "
+    "Give only the test a key: write @kv.durable(key={name!r}, ...), with the other options of {name}, above "
+    "`class {name}InTest({name}): pass`"
+)
+
+
+def choose_process(facade: object, *, has_arguments: bool) -> Process:
     """Returns a `RayProcess` if the facade is this process's Ray actor, and otherwise a `LocalProcess`.
 
     Raises `ConfigError` where the object could not work as a durable one (process/libraries.py). For example, objects
-    without a `key=` that are created inside Ray tasks would all share one state."""
+    without a `key=` would share one state although they are created inside Ray tasks, or with different arguments."""
     cls = type(facade)
     if not actor_internals.is_actor_class(cls):  # an ordinary object, as from `Counter()`
-        if getattr(cls, SETTINGS).key is None:
+        settings = getattr(cls, SETTINGS)
+        if settings.key is None:
             libraries.require_driver(cls)
+            if has_arguments and settings.across_jobs is not False:  # with False, the state is private
+                raise ConfigError(_NEEDS_KEY.format(name=cls.__name__))
         return LocalProcess(key=cls.__name__)
     if not actor_internals.is_own_actor(facade):
         return LocalProcess(key=None)  # created directly from Ray's subclass, as by a test: it gets a key of its own

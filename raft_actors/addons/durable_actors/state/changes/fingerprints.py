@@ -65,14 +65,14 @@ def fingerprint(value: Any, own_store: OwnStore | None = None) -> str:
         return ""
 
 
-def deep_fingerprint(value: Any) -> tuple[str, bool]:
+def deep_fingerprint(value: Any) -> str:
     """Like `fingerprint`, but accepts cycles and `DEEP_OBJECTS_MAX` parts, and leaves out what a `cached_property` has
-    stored. Also returns whether some part has counted only by its type or name, as a generator or a lambda does."""
+    stored."""
     walk = _Walk(None, _Dialect.PYTHON_3_12, objects_left=DEEP_OBJECTS_MAX, known={})
     try:
-        return _hash(value, walk), walk.has_opaque_part
+        return _hash(value, walk)
     except Exception:  # as above
-        return "", True
+        return ""
 
 
 def _hash(value: Any, walk: _Walk) -> str:
@@ -122,7 +122,6 @@ class _Walk:
     objects_left: int = OBJECTS_MAX
     has_normal_form: bool = False
     has_own_handle: bool = False
-    has_opaque_part: bool = False
     known: dict[int, tuple[bytes, Any]] | None = None
     """Only in a deep walk: by id, the digest of each object that it has entered, and the object, which keeps its id."""
 
@@ -161,7 +160,6 @@ def _digest_content(value: Any, walk: _Walk, outer: tuple[int, ...]) -> bytes:
         content = repr(value).encode()
     elif isinstance(value, type | FunctionType | BuiltinFunctionType):
         content = value.__name__.encode()
-        walk.has_opaque_part |= cls is FunctionType and "<" in value.__qualname__  # a lambda or a closure
         if cls is not BuiltinFunctionType and issubclass(cls, BuiltinFunctionType):
             walk.other_dialects.add(_Dialect.PYTHON_3_11)
             cls = BuiltinFunctionType if walk.dialect is _Dialect.PYTHON_3_11 else cls
@@ -283,7 +281,6 @@ def _parts(value: Any, walk: _Walk) -> list[Any]:
             if walk.known is not None and (cached := cached_names(cls)):
                 parts[2:3] = [_without(cached, state) for state in parts[2:3]]
             return parts
-    walk.has_opaque_part |= kind_of(value) is not TypeKind.PRIMITIVE  # a lock holds no data
     return []
 
 
