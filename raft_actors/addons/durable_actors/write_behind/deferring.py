@@ -193,7 +193,7 @@ class WriteBehindObject(LiveObject):
             self._author = self._last_call = call
             call.sharing = Sharing.SHARED if self._owes_dirty_check or unscheduled else Sharing.ALLOWED
             self._possible_read_id = None
-            self._class_containers.begin_step()
+            self._class_containers.begin_step(self)
             return
         if call.method is not None and self._expects_commit(call.method):
             # This call may use `kv.enqueue`, and a full queue would reject its checkpoint. Give the answered calls a

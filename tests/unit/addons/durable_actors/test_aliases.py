@@ -376,6 +376,39 @@ class TestSomethingUnsavedHoldsAnEntry:
         for steps in (1, 2, 3):
             assert board.run(lambda self: self.cache().step()) == saved_steps() == steps
 
+    @pytest.mark.parametrize(
+        ("make", "hold", "change"),
+        [
+            (list, lambda part: part, lambda part: part.append(1)),
+            (lambda: {"a": [set()]}, lambda part: [part["a"][0]], lambda held: held[0].add(len(held[0]))),
+            (lambda: np.zeros(3), lambda part: part[1:], lambda view: view.__iadd__(1)),
+            (list, lambda part: part.append, lambda append: append(1)),
+        ],
+    )
+    def test_a_change_through_a_part_is_saved(self, make: Any, hold: Any, change: Any) -> None:
+        held = hold(expected := make())
+        Board().run(lambda self: self.jobs.update(a=Job(part=make())))
+        (board := Board()).run(lambda self: setattr(self, "cache", hold(self.jobs["a"].part)))
+        for _ in range(3):
+            change(held)
+            board.run(lambda self: (change(self.cache), None)[1])
+            assert repr(kv.read_durable(kv.connect(), "it")["jobs"]["a"].part) == repr(expected)
+        board.run(lambda self: setattr(self, "cache", None))
+        assert compared_count(board) == 0
+
+    def test_a_part_that_setstate_keeps_is_saved_and_no_saved_attribute_may_get_it(self) -> None:
+        class Indexed(Board):
+            def __setstate__(self, state: dict[str, Any]) -> None:
+                vars(self).update(state)
+                self.cache = [job.part for job in self.jobs.values()]
+
+        Indexed().run(lambda self: self.jobs.update(a=Job(part=[])))
+        for number in range(2):
+            Indexed().run(lambda self, number=number: self.cache[0].append(number))
+        with pytest.raises(kv.errors.TypeMismatch, match="shares a list"):
+            Indexed().run(lambda self: setattr(self, "current", self.cache[0]))
+        assert Indexed().run(lambda self: self.jobs["a"].part) == [0, 1]
+
     def test_a_change_during_a_dirty_check_is_saved_by_the_next(self, monkeypatch: pytest.MonkeyPatch) -> None:
         board, in_thread, encode = Board(), [Job()], StateCodec.encode_pieces
         board.put(in_thread[0])
@@ -432,6 +465,14 @@ class TestNoCallScansATable:
         board.begin(make)
         board.run(lambda self: setattr(self, "current", None))
         board.run(id)
+        assert compared_count(board) == 0
+
+    @pytest.mark.parametrize(
+        "make", [list, job_in_a_cycle, asyncio.Lock, pd.DataFrame, lambda: kv.connect().queue("a")]
+    )
+    def test_nor_is_one_whose_parts_have_no_other_holder(self, make: Callable[[], Any]) -> None:
+        board = Board()
+        board.run(lambda self: self.jobs.update(a=Job(part=make())))
         assert compared_count(board) == 0
 
     def test_one_record_under_many_keys_is_one_alias(self) -> None:

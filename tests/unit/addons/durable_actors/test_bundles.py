@@ -452,11 +452,11 @@ def test_a_damaged_bundle_raises_and_its_entity_can_be_deleted(ann: Ann, damage:
     ann.chats["bob"].change.remote(texts(10), count=2).result(LONG_S)
     ann.sleep()
     unreserved(ann.store).put(ann.prefix + "b/1", DAMAGE[damage](ann.stored()["b/1"]))
-    for read in (partial(ann.call, "read"), partial(kv.read_durable, ann.store, ANN)):
+    for read in (partial(ann.call, "read"), partial(kv.read_durable, ann.store, ANN), ann.chats.to_frame):
         with pytest.raises(ValueUnreadable, match="bundles"):
             read()
-    assert ann.chats.to_frame("count")["count"].dropna().to_dict() == {"bob": 2}
     assert ann.chats.delete("ann")
+    assert ann.chats.to_frame("count")["count"].to_dict() == {"bob": 2}
     assert ann.call("read") == {"turns": {}, "log": []}
 
 

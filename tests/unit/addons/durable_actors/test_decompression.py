@@ -44,7 +44,7 @@ def allocating_at_most(size_bytes: int) -> Iterator[None]:
         tracemalloc.stop()
 
 
-def test_no_reader_decompresses_an_oversized_staged_list(kv_store: kv.Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_no_reader_decompresses_an_oversized_staged_list(kv_store: kv.Client) -> None:
     counters = kv.entities(Counter, "counters", hosts=1)
     counters["ann"].read.remote().result(LONG_S)
     counters.to_frame()  # imports pandas before the measurement
@@ -58,11 +58,10 @@ def test_no_reader_decompresses_an_oversized_staged_list(kv_store: kv.Client, ca
             partial(kv.read_durable, kv_store, ANN),
             partial(kv.admin.copy_durable, kv_store, ANN, ".entities/counters/bob"),
             lambda: counters["ann"].read.remote().result(LONG_S),
+            counters.to_frame,
         ):
             with pytest.raises(ValueUnreadable, match="staged change"):
                 read()
-        counters.to_frame()
-    assert "1 damaged entities" in caplog.text
     assert counters.delete("ann")
 
 

@@ -127,20 +127,37 @@ def test_a_frame_has_each_entitys_attributes_size_and_last_change_and_writes_not
     assert kv_store.scan(".durable/heads/") == stored
 
 
-def test_a_frame_warns_of_a_name_that_no_row_has_saved(
-    chat: Entities, kv_store: kv.Client, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_name_that_no_row_has_saved_raises(chat: Entities, kv_store: kv.Client) -> None:
     chat.to_frame("_token")  # without rows, nothing shows a typo
     put(chat, "ann", tokens=3)
     put(chat, "bob", plan=None)
     chat.to_frame("tokens", "plan")
-    assert caplog.messages == []
-    chat.to_frame("_token", "tokens")
-    (warning,) = caplog.messages
-    assert "no entity of 'chat' has saved the attribute '_token'" in warning
-    (advised_key,) = re.findall(r"kv\.read_durable\(store, '(.+?)'\)", warning)
+    for migrate in True, False:
+        with pytest.raises(kv.InvalidArgument, match="no entity of 'chat' has saved the attribute '_token'") as caught:
+            chat.to_frame("tokens", "_token", migrate=migrate)
+    (advised_key,) = re.findall(r"kv\.read_durable\(store, '(.+?)'\)", str(caught.value))
     assert chat.to_frame(*kv.read_durable(kv_store, advised_key)).tokens.sum() == 3
-    assert caplog.messages == [warning]
+
+
+def test_a_name_that_a_known_class_may_save_has_empty_cells(kv_store: kv.Client, caplog: Any) -> None:
+    @kv.durable(transient=("cache",))
+    class Sparse(Profile):
+        async def fill(self) -> None:
+            def later() -> None:
+                self.nested = self.cache = 1
+
+        plan = property(fset=Badges.in_a_branch)
+
+    put(chat := kv.entities(Sparse, "chat", hosts=1), "bob")
+    chat._route.classes.clear()  # as in another process
+    with pytest.raises(kv.InvalidArgument, match=r"first pass kv\.entities the class"):
+        chat.to_frame("table")
+    chat = kv.entities(Sparse, "chat", hosts=1)
+    for name in "table", "nested", "badge":
+        assert chat.to_frame(name)[name].isna().all()
+    with pytest.raises(kv.InvalidArgument, match="'cache'"):
+        chat.to_frame("cache")
+    assert caplog.messages == []
 
 
 def test_an_empty_frame_has_the_same_columns_and_types(chat: Entities) -> None:
@@ -278,17 +295,18 @@ def test_a_half_written_change_is_shown_whole_or_not_at_all(
 
 @both_ways
 @pytest.mark.parametrize("part", ["manifest", "head", "index", "a/tokens", "t/no table"])
-def test_a_damaged_entity_has_an_empty_row_and_hides_no_other(
-    is_large: None, part: str, chat: Entities, kv_store: kv.Client, caplog: pytest.LogCaptureFixture
+def test_a_damaged_entity_raises_until_it_is_replaced(
+    is_large: None, part: str, chat: Entities, kv_store: kv.Client
 ) -> None:
     put(chat, "ann", "bob")
     keys, subtree = subtree_of(kv_store, "ann")
     unreserved(kv_store).put(getattr(keys, part, keys.prefix(subtree) + part), b"?")
-    frame = chat.to_frame("tokens")
-    assert frame.isna().sum(axis=1).to_dict() == {"ann": 4, "bob": 0}
-    assert "1 damaged entities of 'chat' empty, such as 'ann'" in caplog.text
+    with pytest.raises(kv.errors.ValueUnreadable, match=r"'ann' of 'chat' is damaged.*delete\('ann'\).*copy_durable"):
+        chat.to_frame("tokens")
     assert chat.delete("ann")
     assert list(chat.to_frame().index) == ["bob"]
+    kv.admin.copy_durable(kv_store, ".entities/chat/bob", ".entities/chat/ann")
+    assert list(chat.to_frame("tokens").tokens) == [0, 0]
 
 
 def test_a_class_that_cannot_or_may_not_be_imported_hides_no_other_attribute(

@@ -139,6 +139,7 @@ def test_a_log_line_or_a_readers_error_advises_deleting_only_an_unused_state(
     rig: DurableRig, store: kv.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     only_if_unused = "once no actor uses the state, remove it with kv.delete_durable"
+    caplog.set_level("INFO", "raft_actors.kv")
     progress().add()
     rig.actor = 2
     rig.crash(progress())

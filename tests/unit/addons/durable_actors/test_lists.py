@@ -71,7 +71,7 @@ def unpickled_count(actor: Any) -> int:
 
 def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     texts = [each.getMessage() for each in caplog.records if each.levelno == logging.WARNING]
-    return [each for each in texts if not any(x in each for x in ("continues from", "each save"))]
+    return [each for each in texts if "each save" not in each]
 
 
 def outcome(function: Callable[[Any], Any], sequence: Any) -> Any:

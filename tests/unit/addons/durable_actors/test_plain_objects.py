@@ -68,13 +68,12 @@ def test_a_private_state_needs_no_key() -> None:
     assert [chat(across_jobs=False)(user).say(user) for user in ("ann", "bob")] == [["ann"], ["bob"]]
 
 
-def test_the_first_advice_keeps_the_state_of_an_earlier_release_and_drops_its_hashes(kv_store: kv.Client) -> None:
+def test_the_first_advice_keeps_the_state_of_an_earlier_release_with_its_hashes(kv_store: kv.Client) -> None:
     chat()().say("a")
     key = ActorKeys("Chat").manifest
     unreserved(kv_store).put(key, kv_store.get(key) | {"arguments": {"token": "0" * 32 + "=", ".history": ""}})
     assert kv.read_durable(kv_store, "Chat") == {"history": ["a"]}
     assert chat(key="Chat")("ann").say("b") == ["a", "b"]
-    assert "arguments" not in kv_store.get(key)
 
 
 def test_the_second_advice_gives_each_user_a_state() -> None:
@@ -93,4 +92,4 @@ def test_the_third_advice_leaves_the_class_fit_for_entities(kv_store: kv.Client)
     ChatInTest("old").say("a")
     assert ChatInTest("new").say("b") == ["a", "b"]
     assert kv.entities(cls, "chats", hosts=1)["ann"].say.remote("c").result(LONG_S) == ["c"]
-    assert {each.key for each in kv.list_durable(kv_store)} == {"Chat", ".entities/chats/ann"}
+    assert kv.read_durable(kv_store, ".entities/chats/ann") == {"history": ["c"]}

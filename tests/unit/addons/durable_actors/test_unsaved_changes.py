@@ -182,18 +182,106 @@ class TestClassAttributes:
         assert [each if type(each) is int else type(each) for each in results] == [0, TypeMismatch, 0]
 
 
-@pytest.mark.usefixtures("kv_store")
-def test_an_entity_only_warns_of_its_class(caplog: pytest.LogCaptureFixture) -> None:
-    def finish(self: Any) -> int:
-        self.done[0] += 1
-        return int(self.done[0])
+def finish(self: Any, *tasks: str) -> tuple[int, list[str]]:
+    self.count += 1
+    self.done.extend(tasks)
+    return self.count, list(self.done)
 
-    teams = kv.entities(durable({"done": [0] * 5000, "finish": finish}), "teams", hosts=1)
-    assert [teams[name].finish.remote().result(LONG_S) for name in "ab"] == [1, 2]
-    assert caplog.text.count("Teams.done has changed") == 1
-    large = kv.entities(durable({"done": [0] * 40_000, "finish": finish}), "large", hosts=1)
-    assert large["a"].finish.remote().result(LONG_S) == 1
-    assert "Entities do not notice a change" in caplog.text
+
+def entities(**members: Any) -> tuple[Any, Any]:
+    cls = durable({"done": [], "finish": finish} | members, transient=("cache",))
+    return cls, kv.entities(cls, "teams", hosts=1)
+
+
+@pytest.mark.usefixtures("kv_store")
+class TestTheClassOfEntities:
+    def test_each_change_raises_once_and_is_undone(self) -> None:
+        _, teams = entities()
+        for name in "aab":
+            with pytest.raises(TypeMismatch, match=r"Teams\.done has changed.*another one"):
+                teams[name].finish.remote("x").result(LONG_S)
+        assert [teams[name].finish.remote().result(LONG_S) for name in "abc"] == [(1, [])] * 3
+
+    def test_both_cures_work(self, caplog: pytest.LogCaptureFixture) -> None:
+        def init(self: Any, _: str) -> None:
+            self.count, self.done = 0, []
+
+        own = kv.entities(durable({"done": [], "finish": finish, "__init__": init}), "own", hosts=1)
+        cache = kv.entities(durable({"done": [], "finish": finish}, transient=("done",)), "cache", hosts=1)
+        assert [own[name].finish.remote(name).result(LONG_S)[1] for name in "ab"] == [["a"], ["b"]]
+        assert [cache[name].finish.remote(name).result(LONG_S)[1] for name in "ab"] == [["a"], ["a", "b"]]
+        assert caplog.messages == []
+
+    def test_a_start_and_other_code_may_change_it(self, kv_clock: Any, caplog: pytest.LogCaptureFixture) -> None:
+        def init(self: Any, name: str) -> None:
+            Base.__init__(self)
+            self.done.append(name)
+
+        def restart(self: Any, state: dict[str, Any]) -> None:
+            vars(self).update(state)
+            self.done.append("-")
+
+        cls, teams = entities(__init__=init, __setstate__=restart)
+        for name in "ab":
+            teams[name].finish.remote().result(LONG_S)
+        kv_clock.advance(3600)  # deactivates both
+        assert teams["a"].finish.remote().result(LONG_S) == (2, list("a-b-a-"))
+        assert caplog.messages == []
+        cls.done.clear()
+        assert teams["a"].finish.remote().result(LONG_S) == (3, [])
+        assert caplog.text.count("Teams.done has changed") == 1
+
+    def test_a_start_in_another_thread_fails_no_call(self) -> None:
+        def init(self: Any, name: str) -> None:
+            Base.__init__(self)
+            if name == "late":
+                self.done.append(name)
+                has_changed.set()
+                may_end.wait(LONG_S)
+
+        def wait(_: Any) -> bool:
+            has_begun.set()
+            return has_changed.wait(LONG_S)
+
+        has_begun, has_changed, may_end = (threading.Event() for _ in range(3))
+        _, teams = entities(__init__=init, wait=wait)
+        waiting = teams["early"].wait.remote()
+        assert has_begun.wait(LONG_S)
+        starting = teams["late"].finish.remote()
+        assert waiting.result(LONG_S)
+        may_end.set()
+        assert starting.result(LONG_S) == (1, ["late"])
+
+    def test_a_call_that_overlaps_the_change_raises_in_its_place(self) -> None:
+        def change(self: Any) -> None:
+            self.done.append("x")
+            has_changed.set()
+            may_end.wait(LONG_S)
+
+        has_changed, may_end = threading.Event(), threading.Event()
+        _, teams = entities(change=change)
+        changing = teams["a"].change.remote()
+        assert has_changed.wait(LONG_S)
+        with pytest.raises(TypeMismatch, match=r"Teams\.done has changed"):
+            teams["b"].finish.remote().result(LONG_S)
+        may_end.set()
+        changing.result(LONG_S)
+        assert teams["b"].finish.remote().result(LONG_S) == (1, [])
+
+    def test_an_async_call_raises_for_a_change_before_its_await(self) -> None:
+        async def change(self: Any) -> None:
+            self.done.append("x")
+            await asyncio.sleep(0)
+
+        cls, teams = entities(change=change)
+        with pytest.raises(TypeMismatch, match=r"Teams\.done has changed"):
+            teams["a"].change.remote().result(LONG_S)
+        assert cls.done == []
+
+    def test_a_large_container_is_named_and_not_watched(self, caplog: pytest.LogCaptureFixture) -> None:
+        _, teams = entities(done=[0] * 40_000)
+        assert teams["a"].finish.remote("x").result(LONG_S)[0] == 1
+        assert "Entities do not notice a change" in caplog.text
 
 
 def found(part: Any = None, *, table: str = "users") -> Any:

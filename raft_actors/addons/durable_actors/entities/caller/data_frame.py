@@ -28,7 +28,6 @@ from raft_actors.addons.durable_actors.errors import MigrationFailed
 from raft_actors.addons.durable_actors.head import ActorHead
 from raft_actors.addons.durable_actors.layout import MANIFESTS, ActorKeys, ActorManifest
 from raft_actors.addons.durable_actors.lists import as_plain
-from raft_actors.addons.durable_actors.process.advice import LOG
 from raft_actors.addons.durable_actors.settings import DurableSettings
 from raft_actors.addons.durable_actors.start.versions import migrated
 from raft_actors.addons.durable_actors.state.changes.chunks import sizes_by_path
@@ -46,7 +45,7 @@ from raft_actors.addons.durable_actors.wrapping.wrappers import SETTINGS
 from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.common.failures import describe
 from raft_actors.errors import NotFound, RaftActorsError
-from raft_actors.kv.errors import HistoryGone, ValueUnreadable
+from raft_actors.kv.errors import HistoryGone, InvalidArgument, ValueUnreadable
 
 try:
     import pandas as pd
@@ -99,7 +98,6 @@ def read_frame(
     prefix = state_prefix(name)
     phase = f"reading the entities {name!r}"
     rows: dict[str, list[Any]] = {}
-    damaged: dict[str, str] = {}  # the error of each damaged entity, by id
     saved_names: set[str] = set()
     with printed_progress(store.group, on_progress, phase, lambda: f"{phase}: done") as report:
         total = store.count(MANIFESTS + prefix)
@@ -118,14 +116,16 @@ def read_frame(
                 facts.update((each, is_new, each in initial) for each in attributes)
                 versions.add(max(deployed, state.manifest.version))
                 rows[entity_id] = [*map(values.get, attributes), *_added_values(state)]
-                saved_names.update(values)
+                saved_names.update(values, initial)
             except NotFound:  # deleted since the scan
                 continue
             except _DAMAGE as failure:
                 if isinstance(failure, RaftActorsError) and not isinstance(failure, ValueUnreadable):
                     raise  # some errors of the store are a `ValueError` too
-                rows[entity_id] = [None] * (len(attributes) + len(_ADDED_COLUMNS))
-                damaged[entity_id] = describe(failure)
+                raise ValueUnreadable(
+                    f"the entity {entity_id!r} of {name!r} is damaged ({describe(failure)}): remove it with "
+                    f".delete({entity_id!r}). Then copy it back from a restored store with kv.admin.copy_durable"
+                ) from failure
     if migrate and attributes and len(versions) > 1:
         raise MigrationFailed(
             f"{name!r} has rows of the versions {sorted(versions)}, and the highest was not deployed when the read "
@@ -139,12 +139,13 @@ def read_frame(
                 f"{lacking[each]!r} has not saved {each}, whose value only the deployed __init__ knows: call each "
                 f"entity once, or set {each} in a migrate= function, or {_READ_RAW}"
             )
-    if damaged:
-        first_id = min(damaged)
-        text = "to_frame has left the rows of %d damaged entities of %r empty, such as %r: %s"
-        LOG.warning(text, len(damaged), name, first_id, damaged[first_id])
-    if intact_ids := rows.keys() - damaged.keys():
-        _warn_of_unsaved([each for each in attributes if each not in saved_names], name, prefix + min(intact_ids))
+    for each in attributes if rows else ():
+        if each not in saved_names and not any(_may_save(known, each) for known in list(route.classes.values())):
+            raise InvalidArgument(
+                f"no entity of {name!r} has saved the attribute {each!r}: check the name against the result of "
+                f"kv.read_durable(store, {prefix + min(rows)!r}). If the attribute is optional, first pass kv.entities "
+                "the class, with a method that assigns the attribute"
+            )
     index = pd.Index(list(rows), dtype=str, name=_unused_name("id", attributes))
     size_column, time_column, version_column = (_unused_name(column, attributes) for column in _ADDED_COLUMNS)
     frame = pd.DataFrame(list(rows.values()), index, [*attributes, size_column, time_column, version_column])
@@ -152,15 +153,8 @@ def read_frame(
     return frame.sort_index()
 
 
-def _warn_of_unsaved(attributes: list[str], name: str, example_key: str) -> None:
-    for attribute in attributes:
-        LOG.warning(
-            "no entity of %r has saved the attribute %r, so its column in to_frame has only missing values: check the "
-            "name against the saved attributes, which kv.read_durable(store, %r) returns",
-            name,
-            attribute,
-            example_key,
-        )
+def _may_save(cls: type, attribute: str) -> bool:
+    return attribute not in getattr(cls, SETTINGS).transient and cpython.may_assign(cls, attribute)
 
 
 def _deployed(store: Client, name: str) -> tuple[int, str | None]:

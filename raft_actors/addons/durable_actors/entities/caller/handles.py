@@ -309,7 +309,6 @@ class Entities(CollectionHandle):
 
         The values are those of `kv.read_durable`, so one whose class cannot be imported is a `kv.types.Encoded`. An
         attribute that an entity has not saved is a missing value, for which pandas turns a column of ints into floats.
-        A damaged entity has only missing values. A warning is logged for that, and for a name that no row has saved.
 
         Args:
             *attributes: The names of saved attributes.
@@ -324,7 +323,9 @@ class Entities(CollectionHandle):
             DurableActorError: A row cannot be migrated. Or one of its `attributes` would get its value from the
                 deployed `__init__`, because the migration resets it, or it is new and `__init__` always sets it.
             ImportError: pandas is not installed.
-            InvalidArgument: A name is no str.
+            InvalidArgument: A name is no str. Or there are rows, none has saved that name, and no class that this
+                process has passed to `kv.entities` assigns and saves it.
+            ValueUnreadable: An entity is damaged.
         """
         from raft_actors.addons.durable_actors.entities.caller.data_frame import read_frame  # noqa: PLC0415 - pandas is optional
 

@@ -32,8 +32,7 @@ The dirty check first calls `repeated_parts`, a quick test of whether entries sh
 
 The search misses a part inside a pandas frame (except its arrays, in pandas 2 without copy-on-write), a part that
 `__getstate__` converts, and the data behind a frame or `MappingProxyType` in an entry. A change through such a part is
-saved only when a call takes the entry again. The same holds for a part that a transient attribute, a thread or a
-background task has kept, even if it later passes that part to a saved attribute.
+saved only when a call takes the entry again.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
-"""Finds changes in the items of a `kv.List`, beyond what entries.py does for the entries of any table.
+"""Finds changes through the parts of a table's entries and of a `kv.List`'s items. Both are called items here.
 
-A *dirty check* (tracker.py) pickles the items that may have changed, and compares with their previous bytes. A list
-adds two cases:
+A *dirty check* (tracker.py) pickles the items that may have changed, and compares with their previous bytes. This
+file adds two cases:
 
-- A task may keep only a part of an item, as after `self.history.append({"chunks": chunks})`. The item is compared for
-  as long as the part's reference count shows such a holder (`count_references`, `is_held`).
-- A chat reads its whole history for each prompt. `unchanged` checks many items at once, many times as fast as the
-  comparison of entries.py, which then sees only the other items.
+- A task or a transient attribute may keep only a part, as after `self.history.append({"chunks": chunks})`. The item is
+  compared as long as the part's reference count shows such a holder (`count_references`, `is_held`).
+- A chat reads its whole history for each prompt. `unchanged` checks many items of a list at once, many times as fast
+  as the comparison of entries.py, which then sees only the other items.
 
 A *part* is an object inside an item, such as the list `chunks` above. A *holder* is anything that refers to an item or
 part. The *sharers* of a part are the items that contain it. An item's *key* is its key in the table behind the list
@@ -36,6 +36,7 @@ from raft_actors.addons.durable_actors.state.changes.pieces import same_bytes
 from raft_actors.addons.durable_actors.state.objects.kinds import SCALARS, TypeKind, is_constant, kind_of
 from raft_actors.addons.durable_actors.state.objects.parts import NO_STATE, saved_parts
 from raft_actors.addons.durable_actors.state.objects.pickling import OPAQUE, StateCodec
+from raft_actors.addons.durable_actors.store import Client
 
 SHARERS_MAX: Final = 16
 """If more items than this share one part, such as a dict of common options, outside references to that part are
@@ -67,7 +68,7 @@ class Pin:
 
 
 class ListItems:
-    """Knows which items of one list share a part, so that an item is not mistaken for an outside holder of that part.
+    """Knows which items of one list or table share a part, so that none is mistaken for an outside holder of it.
 
     For example, each step of a replay buffer shares an array with the next step, so two references to
     that array come from the steps. A third one belongs to a task, a thread or an attribute, which may change the array.
@@ -224,7 +225,12 @@ def _visible_parts(item: Any, actor: object) -> tuple[dict[int, Any], dict[int, 
     that the garbage collector cannot see, as from a view to its base, is not followed."""
     saved = saved_parts([item], skipped=[actor])
     # The parts to count and to look inside. `NO_STATE`: constants, classes and objects of the process, such as loggers.
-    entered = {id(part) for part in saved.values() if kind_of(part) not in NO_STATE and type(part) is not FunctionType}
+    # A client is saved as its store's name and its options, which no holder can change.
+    entered = {
+        id(part)
+        for part in saved.values()
+        if kind_of(part) not in NO_STATE and not isinstance(part, FunctionType | Client)
+    }
     parts: dict[int, object] = {}
     from_inside = defaultdict[int, Counter[int]](Counter)
     holders = [item]
