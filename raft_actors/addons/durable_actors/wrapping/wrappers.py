@@ -352,9 +352,10 @@ async def _start(
 
 _NEEDS_KEY: Final = (
     "this {name} has arguments, but no key=, so it would share one state with every other {name} outside Ray: pass "
-    "key={name!r} to @kv.durable to keep that state, or key=lambda user: user for a state of each user. But if the "
-    "class also runs as a Ray actor or an entity, leave its decorator alone, because key= would replace their keys. "
-    "Give only the test a key: write @kv.durable(key={name!r}, ...), with the other options of {name}, above "
+    "key={name!r} to @kv.durable to keep that state. For a state of each user, pass a function of the constructor's "
+    "arguments, as in key=lambda user, token: '{name}/' + user, and keep secrets out of the key. But if the class also "
+    "runs as a Ray actor or an entity, leave its decorator alone, because key= would replace their keys. Give only the "
+    "test a key: write @kv.durable(key={name!r}, ...), with the other options of {name}, above "
     "`class {name}InTest({name}): pass`"
 )
 

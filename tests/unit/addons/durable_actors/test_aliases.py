@@ -481,8 +481,9 @@ class TestNoCallScansATable:
         board.run(lambda self: self.jobs.update(dict.fromkeys(range(50), self.current)))
         assert compared_count(board) == 1
 
-    def test_many_held_entries_cause_one_warning(self, caplog: pytest.LogCaptureFixture) -> None:
+    @pytest.mark.parametrize("entry_of", [lambda held: held, lambda held: Job(part=held)], ids=["whole", "a part"])
+    def test_many_held_entries_cause_one_warning(self, entry_of: Any, caplog: pytest.LogCaptureFixture) -> None:
         board, held = Board(), {key: [] for key in range(entries.HELD_ENTRIES_WARNING)}
-        board.run(lambda self: self.jobs.update(held))
+        board.run(lambda self: self.jobs.update({key: entry_of(each) for key, each in held.items()}))
         board.run(id)
         assert caplog.text.count("entries of the container in Board.jobs") == 1

@@ -142,6 +142,8 @@ def test_a_name_that_no_row_has_saved_raises(chat: Entities, kv_store: kv.Client
 def test_a_name_that_a_known_class_may_save_has_empty_cells(kv_store: kv.Client, caplog: Any) -> None:
     @kv.durable(transient=("cache",))
     class Sparse(Profile):
+        nickname: str | None = None
+
         async def fill(self) -> None:
             def later() -> None:
                 self.nested = self.cache = 1
@@ -153,10 +155,11 @@ def test_a_name_that_a_known_class_may_save_has_empty_cells(kv_store: kv.Client,
     with pytest.raises(kv.InvalidArgument, match=r"first pass kv\.entities the class"):
         chat.to_frame("table")
     chat = kv.entities(Sparse, "chat", hosts=1)
-    for name in "table", "nested", "badge":
+    for name in "table", "nested", "badge", "nickname":
         assert chat.to_frame(name)[name].isna().all()
-    with pytest.raises(kv.InvalidArgument, match="'cache'"):
-        chat.to_frame("cache")
+    for name in "cache", "plan", "fill":
+        with pytest.raises(kv.InvalidArgument, match=f"attribute '{name}'"):
+            chat.to_frame(name)
     assert caplog.messages == []
 
 

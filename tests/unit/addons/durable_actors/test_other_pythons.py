@@ -184,8 +184,8 @@ def test_the_fingerprints_that_release_3_2_has_stored_still_identify_a_value(
     assert differ(fingerprint(value), fingerprint(other))
 
 
-def test_the_spelling_of_a_path_rejects_neither_a_start_nor_a_repeat(store: kv.Client) -> None:
-    @kv.durable
+def test_the_spelling_of_a_path_warns_of_no_start_and_rejects_no_repeat(store: kv.Client, caplog: Any) -> None:
+    @kv.durable(key="files")
     class Files:
         def __init__(self, root: Path) -> None:
             self.root, self.count = root, 0
@@ -196,5 +196,6 @@ def test_the_spelling_of_a_path_rejects_neither_a_start_nor_a_repeat(store: kv.C
             return self.count
 
     assert Files(Path("/data/a")).add("1", Path("b/c")) == Files(Path("/data") / "a").add("1", Path("b", "c")) == 1
+    assert caplog.messages == []
     with pytest.raises(kv.errors.InvalidArgument):
         Files(Path("/data/a")).add("1", Path("b/d"))

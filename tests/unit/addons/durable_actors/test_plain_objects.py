@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from dataclasses import dataclass
 from typing import Any
 
@@ -32,7 +33,7 @@ def chat(**options: Any) -> Any:
 @pytest.mark.parametrize("options", [{}, {"across_jobs": True}])
 def test_even_the_first_object_is_rejected_and_writes_nothing(options: dict[str, Any], kv_store: kv.Client) -> None:
     for create in lambda: chat(**options)("ann"), lambda: chat(**options)(token=None):
-        with pytest.raises(ConfigError, match=r"key='Chat'.*key=lambda user: user.*class ChatInTest\(Chat\)"):
+        with pytest.raises(ConfigError, match=r"key='Chat'.*key=lambda user.*class ChatInTest\(Chat\)"):
             create()
     assert kv.list_durable(kv_store) == []
 
@@ -77,8 +78,17 @@ def test_the_first_advice_keeps_the_state_of_an_earlier_release_with_its_hashes(
 
 
 def test_the_second_advice_gives_each_user_a_state() -> None:
-    cls = chat(key=lambda user: user)
-    assert [cls(user).say(user) for user in ("ann", "bob", "ann")] == [["ann"], ["bob"], ["ann", "ann"]]
+    def init(self: Any, user: str, token: str) -> None:
+        self.token, self.history = token, []
+
+    for name in "Chat", "Notes":
+        cls = type(name, (), {"__init__": init, "say": chat().say.__wrapped__})
+        with pytest.raises(ConfigError) as caught:
+            kv.durable(transient=("token",))(type(name, (cls,), {}))("ann", token="secret")
+        (advised,) = re.findall(r"key=(lambda .*?), and", str(caught.value))
+        keyed: Any = kv.durable(key=eval(advised), transient=("token",))(cls)
+        said = [keyed(user, token=str(number)).say(user) for number, user in enumerate(["ann", "bob", "ann"])]
+        assert said == [["ann"], ["bob"], ["ann", "ann"]]
 
 
 def test_the_third_advice_leaves_the_class_fit_for_entities(kv_store: kv.Client) -> None:

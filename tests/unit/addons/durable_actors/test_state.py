@@ -213,7 +213,7 @@ def test_slots_are_read_and_assigned_from_outside(form: str) -> None:
 
 
 def test_a_frozen_class_with_slots_stays_frozen() -> None:
-    @kv.durable
+    @kv.durable(key="count")
     @dataclass(slots=True, frozen=True)
     class Count:
         n: int = 0
@@ -712,7 +712,7 @@ def test_the_decorator_leaves_the_order_of_base_classes_as_it_is() -> None:
             self.suffix += "."
             return f"other{self.suffix}"
 
-    @kv.durable
+    @kv.durable(key=lambda suffix="": f"left{suffix}")
     class Left(Root):
         pass
 

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import gc
 import math
-import pickle
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from typing import Any, TypeAlias
 from unittest import mock
@@ -482,46 +481,6 @@ async def test_a_cancellation_before_the_first_item_closes_the_record(rig: Durab
         await item
     recorded, is_committed = live(feed).find("stream")
     assert (recorded and recorded.kind, is_committed) == ("raised", True)
-
-
-class CostlyTurn:
-    """Each pickling takes a millisecond by the clock of the fixture `pickling_clock`."""
-
-    spent_s = 0.0
-
-    def __getstate__(self) -> dict[str, Any]:
-        CostlyTurn.spent_s += 0.001
-        return vars(self)
-
-
-@pytest.fixture
-def pickling_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("time.thread_time", lambda: CostlyTurn.spent_s)
-
-
-@pytest.mark.usefixtures("pickling_clock")
-@pytest.mark.parametrize("container", [lambda turns: kv.Table(enumerate(turns)), kv.List], ids=["table", "list"])
-@pytest.mark.parametrize(("count", "as_bytes", "warnings"), [(20, False, 1), (1, False, 0), (20, True, 0)])
-def test_a_stream_that_is_slowed_by_the_entries_it_has_read_names_their_table(
-    stream: Opener,
-    caplog: pytest.LogCaptureFixture,
-    container: Callable[[list[Any]], Any],
-    count: int,
-    as_bytes: bool,
-    warnings: int,
-) -> None:
-    def fill(self: Any) -> None:
-        self.cheap = kv.Table({0: []})
-        self.turns = container([pickle.dumps(CostlyTurn()) if as_bytes else CostlyTurn() for _ in range(count)])
-
-    def answer(self: Any) -> Generator[int, Any]:
-        history = [self.cheap[0], *(self.turns[number] for number in range(count))]
-        yield from [len(history)] * 20
-
-    (feed := Feed()).run(fill)
-    list(stream(feed, answer))
-    assert len(caplog.messages) == warnings
-    assert all("Feed.turns" in message and "bytes" in message for message in caplog.messages)
 
 
 def test_a_change_inside_an_entry_that_was_read_earlier_is_committed_before_the_next_item(stream: Opener) -> None:

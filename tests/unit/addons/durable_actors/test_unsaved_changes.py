@@ -202,6 +202,19 @@ class TestTheClassOfEntities:
                 teams[name].finish.remote("x").result(LONG_S)
         assert [teams[name].finish.remote().result(LONG_S) for name in "abc"] == [(1, [])] * 3
 
+    @pytest.mark.parametrize("take", [dict, copy.deepcopy])
+    def test_an_attribute_needs_its_own_copy(self, take: Any) -> None:
+        def init(self: Any, _: str) -> None:
+            self.count, self.done = 0, take(self.DEFAULTS)["done"]
+
+        _, teams = entities(__init__=init, DEFAULTS={"done": []})
+        if take is dict:
+            with pytest.raises(TypeMismatch, match=r"Teams\.DEFAULTS has changed.*copy\.deepcopy"):
+                teams["ann"].finish.remote("x").result(LONG_S)
+        else:
+            assert teams["ann"].finish.remote("x").result(LONG_S) == (1, ["x"])
+        assert teams["bob"].finish.remote().result(LONG_S) == (1, [])
+
     def test_both_cures_work(self, caplog: pytest.LogCaptureFixture) -> None:
         def init(self: Any, _: str) -> None:
             self.count, self.done = 0, []

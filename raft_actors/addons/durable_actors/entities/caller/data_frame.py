@@ -144,7 +144,7 @@ def read_frame(
             raise InvalidArgument(
                 f"no entity of {name!r} has saved the attribute {each!r}: check the name against the result of "
                 f"kv.read_durable(store, {prefix + min(rows)!r}). If the attribute is optional, first pass kv.entities "
-                "the class, with a method that assigns the attribute"
+                "the class, with a default for the attribute in its body"
             )
     index = pd.Index(list(rows), dtype=str, name=_unused_name("id", attributes))
     size_column, time_column, version_column = (_unused_name(column, attributes) for column in _ADDED_COLUMNS)
@@ -154,7 +154,10 @@ def read_frame(
 
 
 def _may_save(cls: type, attribute: str) -> bool:
-    return attribute not in getattr(cls, SETTINGS).transient and cpython.may_assign(cls, attribute)
+    """Whether the attribute is not transient, and a method assigns it or the class's body has its default."""
+    members = [vars(base)[attribute] for base in cls.__mro__ if attribute in vars(base)]
+    has_default = any(not hasattr(member, "__get__") for member in members)  # a method or a property is never saved
+    return attribute not in getattr(cls, SETTINGS).transient and (has_default or cpython.may_assign(cls, attribute))
 
 
 def _deployed(store: Client, name: str) -> tuple[int, str | None]:

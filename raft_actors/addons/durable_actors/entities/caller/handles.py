@@ -324,7 +324,7 @@ class Entities(CollectionHandle):
                 deployed `__init__`, because the migration resets it, or it is new and `__init__` always sets it.
             ImportError: pandas is not installed.
             InvalidArgument: A name is no str. Or there are rows, none has saved that name, and no class that this
-                process has passed to `kv.entities` assigns and saves it.
+                process has passed to `kv.entities` sets it in a method or in its body. A transient name never counts.
             ValueUnreadable: An entity is damaged.
         """
         from raft_actors.addons.durable_actors.entities.caller.data_frame import read_frame  # noqa: PLC0415 - pandas is optional

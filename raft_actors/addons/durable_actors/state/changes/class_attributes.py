@@ -30,7 +30,10 @@ LARGE_BYTES: Final = 256 * 1024
 _CONTAINERS: Final[tuple[type[Any], ...]] = (list, dict, set, deque, bytearray)
 _ADVICE: Final = "create it in __init__, or list it in transient= if it is a cache or a constant"
 _CHANGED: Final = f"%s has changed, but belongs to the class and is not saved: {_ADVICE}"
-_SHARED: Final = ". All entities share the class, so an overlapping call of another one may have made the change"
+_SHARED: Final = (
+    ". An attribute needs its own copy.deepcopy of it. All entities share the class, so an overlapping call of another "
+    "one may have made the change"
+)
 _LARGE: Final = f"%s is large, and belongs to the class, which is not saved. %s: {_ADVICE}"
 type _Watched = tuple[str, Any, Any]
 """The name of a class's attribute, a container in it, and a shallow copy of that container."""
@@ -123,7 +126,8 @@ class ClassContainers:
             self._watch()
 
     def check(self, owner: object, actor: object) -> None:
-        """Raises `TypeMismatch`. A container that an attribute holds too is saved with that one, or is transient."""
+        """Raises `TypeMismatch`. A container that an actor's attribute holds too is saved with that one, or is
+        transient. That does not excuse an entity, because the next new entity would begin with its change."""
         if not self._members:
             return
         with self._lock:
@@ -132,8 +136,10 @@ class ClassContainers:
             if not self._has_own_change:
                 return
             for name, container, _ in self.changed():
+                if self._is_entity:
+                    raise TypeMismatch(_CHANGED % name + _SHARED)
                 if not any(part is container for part in reachable(attributes_of(actor).values(), actor)):
-                    raise TypeMismatch(_CHANGED % name + (_SHARED if self._is_entity else ""))
+                    raise TypeMismatch(_CHANGED % name)
                 self._ignored[id(container)] = container
             self._has_own_change = False
             self._watch()
