@@ -94,13 +94,7 @@ nav:
   - Internals:
       - tour.md
       - internals/architecture.md
-      - internals/raft-safety.md
-      - internals/design/client.md
-      - internals/design/keeper.md
-      - internals/design/archive.md
-      - internals/design/checker.md
-      - internals/design/durable-actors.md
-      - internals/design/entities.md
+      - internals/safety.md
       - internals/decisions.md
       - internals/formats.md
-      - internals/test-suites.md
+      - internals/testing.md

@@ -3,6 +3,11 @@
 A pickle normally names the module that defines a class, so moving the class would break the pickle. The store writes
 the call `find("kv.types:Lock")` instead, with the public package that exports the class. _stored_names.py lists the
 private functions and classes that pickles need.
+
+Setting the classes' `__module__` would give a user's own pickler the public names too, but breaks `inspect.getsource`
+and the evaluation of a dataclass's annotations. So a user's own pickle names the defining module, which must stay
+importable: a module that moves gets a row in `raft_actors/_renamed.py`, and a module that loses a class still imports
+it.
 """
 
 from functools import cache

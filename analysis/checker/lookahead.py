@@ -5,6 +5,10 @@ further appends can turn "abx" into "abxy". An append of "z" does not, so a put 
 
 Reads take effect in the order of their versions, and so do the writes with a known version. So the search need only say
 how many of each it has placed. In doubt, a value counts as visible, which costs only time.
+
+With hashes, only the sizes can be compared, and the values are then as few as their sizes. A run with `record_values`
+also has the bytes of its reads, in the column `new_bytes`. The checker uses those bytes only if they give the read's
+fingerprint. Wrong or missing bytes therefore cost time, and never change a verdict.
 """
 
 from __future__ import annotations

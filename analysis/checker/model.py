@@ -14,6 +14,10 @@ numbers. *lowest* is the lowest write number that the key's newest write can hav
     put "a" returns version 5             (number of "a", 5, 5)
     put "b" times out, but takes effect   (number of "b", UNHEARD, 6)
     get returns "b" with version 9        (number of "b", 9, 9)
+
+A commit that takes `otherwise` tells only a version that its key did not have. If the key's version is still unknown
+there, the model remembers that version as ruled out, and no later answer may show it. If `otherwise` writes the same
+key, the condition and the write are one step, so no open write can come between them.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ After the put, the get's result is impossible, so the search backtracks, and fin
 
 A call of unknown outcome is *open* to the end: it may take effect at any time after its invocation, or never. A search
 that remembers which open calls it has used is exponential in their number. So four *passes* take turns, three of which
-remember less. docs/internals/design/checker.md says why each pass is sound, and has the rules for open calls.
+remember less.
 
 Three more rules keep the search small:
 
@@ -30,6 +30,50 @@ Scope. A history is linearizable exactly if its projection on each key is (Herli
 as long as each call concerns one key. put_many, get_many and scan concern several: hand in one call per key with the
 times of the whole. Each key's projection is then judged; that the parts happened at *one* moment is not, nor is the
 order of versions between keys: by_version.py judges these.
+
+Why each pass is sound. Each pass takes only steps that the model of a key (`model.py`) and the calls' times allow. The
+passes differ in which open writes a node remembers as used.
+
+    pass           an open write takes effect              a node remembers     the pass can prove
+    timely guess   at most once, and before its timeout    no open write        OK
+                   has passed a second time
+    late guess     at most once                            no open write        OK
+    refine         any number of times, unless *tracked*   the tracked writes   ILLEGAL; OK if none took effect twice
+    exact          at most once                            all open writes      both
+
+- *An OK is a real order.* The pass holds a sequence of steps in which each answered call has its result, and no open
+  write occurs twice. It does not matter what the pass skipped on its way there.
+- *An ILLEGAL has ruled out every real order.* The refining pass allows all real orders, and more. What can follow a
+  node depends only on what the node remembers, so a second visit could find nothing new. The exact pass is the same
+  search with all writes tracked.
+- *Refining ends.* It begins with no tracked write. If its order uses a write twice, it tracks that write, and begins
+  again.
+- *A failed guess proves nothing*, so that pass just ends. Its nodes forget which writes were used, so it may miss an
+  order. It also avoids the write numbers of other keys, which only restricts it further.
+
+All passes skip steps by these rules. Each rule keeps an order if there is one.
+
+- *Values that the next read cannot see count as one value of their kind.* Such a value must be overwritten before that
+  read. Until then, calls depend only on its kind. If nothing can overwrite it, the node is a dead end.
+- *Of two nodes that differ only in the least possible version, the lower one suffices.* Whatever can follow the higher
+  version can follow the lower one.
+- *Of the open writes with the same effect, the earliest unused one goes first.* Once they have begun, they can change
+  places.
+- *An open write is not directly followed by an open write that hides it.* The order without the first write gives the
+  same results.
+- *No step passes the version of a remaining write or read.* A key's versions only rise.
+
+The passes take turns, because a hopeless pass would otherwise delay the verdict by its whole share of the time. Two
+cases stay exponential:
+
+- A key with many open appends, whose reads have fingerprints but no bytes. That is so in a run without the column
+  `new_bytes`, and beyond a process's limit of bytes. The timely guess may still decide such a key if its writes took
+  effect soon.
+- With hashes, a key with hundreds of open appends of different sizes, if the guesses fail and the counts of bytes fit.
+  To share them out among the reads is a knapsack problem.
+
+The members could record where each write was applied, and the checker verify that order. That can prove only OK, so a
+lost write would still need the search. It also adds work to every write of a recorded store.
 """
 
 from __future__ import annotations

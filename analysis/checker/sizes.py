@@ -2,6 +2,19 @@
 
 For example, a read returns 100 bytes, an append of 10 bytes succeeds, and the next read returns 150 bytes. Appends of
 unknown outcome must have added the 40 *missing* bytes. Each of them needs a version that no other write has.
+
+This file tests what every real order satisfies, so a failure is ILLEGAL:
+
+- No read is smaller than the answered writes have left the value.
+- All missing bytes so far are at most the bytes of the open appends that have begun.
+- Some number of open appends, each between the smallest and the largest size, can add up to the missing bytes. Each
+  needs a version between the two reads that no answered write of the key has.
+
+If a put or a delete without a version may come in between, only the upper limits count, and the largest such put raises
+them.
+
+Sizes that fit prove no OK: a write of unknown outcome can make up for the size of a lost append. So if a key has hashed
+appends, and a read may have seen such a write, the run is at best UNKNOWN.
 """
 
 from __future__ import annotations

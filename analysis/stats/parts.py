@@ -34,6 +34,9 @@ Lateness counts towards the calls before (lateness.py).
 A wait for a core is in whichever part it interrupts, and no clock tells it from that part. So while a machine is
 overloaded (overloads.py), the parts `CPU_BOUND` count towards the cause "overloaded machine", and so does a "client
 queue" with no batch ahead. They keep their own causes while a fault is in force that was injected to slow them down.
+
+The server times its wait until it has the committed entry, not only until the proposal, or a stalled peer would count
+as a slow state machine.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What brings an actor back sooner after SIGKILL: Ray's own restart, or a watcher that creates it again? (ADR 4)
+"""What brings an actor back sooner after SIGKILL: Ray's own restart, or a watcher that creates it again?
 
 Kills one small actor `--rounds` times each way, alternately, and prints the medians. Needs nothing of raft-actors.
 

@@ -1,4 +1,4 @@
-"""What SQLite makes of one flipped bit in the middle of its write-ahead log. (ADR 2)
+"""What SQLite makes of one flipped bit in the middle of its write-ahead log.
 
     python docs/internals/measure_sqlite.py
 

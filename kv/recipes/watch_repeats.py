@@ -7,6 +7,11 @@ The rule is that of all quick repeats (`repeat_wait_ms`). Without a recent loss,
 ones of its sort, so a healthy network carries few repeats. After a loss, a few round trips are enough, and a held call
 is repeated less often the longer the hub has had no news. The budget is the same too: in a crowd, only a process that
 has seen a loss repeats anything, because the repeats of all would swamp a server that has just become overloaded.
+
+A first loss after a long wait costs up to 2.25 s, and while calls are being lost, an idle waiter makes about one call a
+second. A repeat has its call's number and positions, and only the first answer that ends the call counts. So no change
+is skipped or delivered twice. Repeats postpone neither the hold's end nor the call's timeout, so a silent member gets
+no more time.
 """
 
 from __future__ import annotations

@@ -8,7 +8,27 @@ For example, the last reading says "12:00 at the latest" at log time 50 s. The n
 at log time 52 s. So at least 3,598 s have passed beside log time, and the keys' clock jumps ahead by that much. No key
 is rewritten: a key's stored expiry is a time on this clock.
 
-docs/internals/decisions.md has the argument that no key expires early.
+The add-ons' keys stay on log time, or a call that is retried after the stop could run twice.
+
+*No key expires early if one of the members' clocks is right.* The invariant: the stored latest time, plus what a key
+had left at that reading, is at or after the key's true deadline.
+
+1. A new key follows a reading whose latest time is after its put was sent, whatever outage came before.
+2. An older key keeps the invariant at each new reading, because log time never outruns real time. A margin covers the
+   log time between taking a reading and stamping it.
+3. A start subtracts at most the true time since the stored latest time. So counting is safe at any moment, and the
+   start id only keeps an outage from counting.
+
+*A stop counts once*, because one command advances the clock and replaces the reading. A restore of a chosen state
+begins by forgetting the reading.
+
+A new server takes no writes until all peers have answered, or a majority and 2 s have passed. A majority suffices at
+once if the state has a reading of this start. Without a majority, it rejects writes for 10 s under a leader. Each write
+then makes the store forget its reading, and the keys keep their time. That happens if a client writes to a restored
+store whose other nodes have yet to arrive.
+
+A time that the shutdown writes would not do, because a script just ends. Nor would the leader's clock or the archive's
+upload time, because each is one clock. Rewriting the expiries would make each replay of the log visit every key.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ key's first write after that point, and returns what write 12 has replaced: 1.
 
 This history is bounded and not replicated. A server starts to keep it at a transaction's first read, and stops once all
 points that it has given to readers have been dropped.
+
+Without this history, a transaction would have to recheck all its earlier reads at each further read. That would cost n²
+checks, and starve beside a busy writer.
 """
 
 from __future__ import annotations

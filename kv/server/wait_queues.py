@@ -10,6 +10,14 @@ A wait queue exists while it has contenders, and keeps its number of permits or 
 For example, a semaphore with 2 permits has the contenders [41, 42, 45], of which the first two are holders. When lease
 41 ends, the table *admits* 45: it makes 45 a holder, and notifies its caller. `SemaphoreTable` and `BarrierTable` have
 the rules, their base class has the lists, and `WaitQueues` holds one table of each kind.
+
+Two rules hold:
+
+- *Holders are admitted in order, and stay holders* if permits are reduced. Each is notified alone, so a release's cost
+  is constant. A lock takes all permits, so no `configure` admits a second holder.
+- *An open barrier stays open.* *Withdraw* first confirms the party, so all pass or none. A confirmation counts only if
+  it follows the newest arrival and its lease was renewed within 2 s, which excludes dead parties. If a party can have
+  been counted, a lost lease or a cancellation has an unknown outcome.
 """
 
 from __future__ import annotations

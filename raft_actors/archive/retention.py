@@ -13,6 +13,26 @@ need, and then returns the other segments and snapshots.
 The uploader deletes garbage only if it finds no higher owner *after* the survey. A delete request may still take effect
 at any later time, even after a new owner has started. That is harmless: all garbage is older than the survey's newest
 restore point, and no later newest restore point needs an object that old.
+
+A clean-up takes these steps in order:
+
+1. *List the archive*, and choose the objects. The three newest snapshots and the newest restore point stay, whatever
+   the clock says.
+2. *Announce a horizon* in the heartbeat: the time from which all uploads stay. Earlier times are rejected, because
+   deleting one of two overlapping segments leaves no visible gap.
+3. *Check that the retention is unchanged, and that there is no higher owner.*
+4. *Delete*, manifests first, so that no listed snapshot lacks a part.
+
+Steps 3 and 4 repeat for each batch of objects, with uploads and heartbeats in between. A batch is one request on S3,
+and concurrent requests elsewhere, so deleting delays an upload by at most one round trip.
+
+The limit of 22,000 segments counts the newest states, and each of those states keeps the log back to its snapshot. So
+the archive holds up to about 32,000 segments, and also the log of each generation's last state within `retain_s`.
+
+A change of the retention is confirmed like a flush. The leader writes the new settings to an object of their own, and
+checks for a higher owner before the call returns. So every later owner finds the change.
+
+Flushes wait while the leader lists the whole archive, once an hour. That takes one request for each 1,000 objects.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ A *survey* is an analysed listing of the bucket; __init__.py has the other terms
 3. Create the next ownership marker (step B1 in owners.py).
 4. Survey the archive again and make the final decision (step B2). Only this survey is sure to show every flushed write.
 
-The result is a `StartPlan`, which raft_actors/cluster/restore carries out. Both decisions are made by `decide`, for
-which docs/internals/design/archive.md has a table. Its main question is whether the local data is outdated.
+The result is a `StartPlan`, which raft_actors/cluster/restore carries out. Both decisions are made by `decide`, as the
+table below shows. Its main question is whether the local data is outdated.
 
 Unless the user has chosen a state, a restore continues from the source that holds most: the archive's newest restore
 point, or a *survivor*, a single directory that has all of the archive's writes and more (`_best_survivor`).
@@ -25,6 +25,34 @@ that begins from another store's archive.
 In this file, `found` is the survey, `found.generation` is the highest restorable generation, and `present` is the owner
 with the highest marker. A *rollback* is a start that goes back to a restore point that the user chose. The archive
 remembers its rollbacks, so that a job which is retried with the same arguments does not go back a second time.
+
+Only the newest restorable generation's list of rollbacks counts. A generation serves nobody before it is restorable. So
+an attempt that has acknowledged a write is remembered, and one that died earlier is made again.
+
+`decide` chooses by this table:
+
+    local data                                  the archive             the start
+    none                                        nothing restorable      creates an empty store
+    none                                        restorable              restores the archive
+    of the highest restorable generation or a                           resumes the local data
+      later one, with the archive's last entry
+    of an earlier generation, a minority, or    restorable              quarantines the local data, and restores the
+      without the archive's last entry                                    source that holds most
+    unknown to the archive                      nothing restorable      keeps the local data
+    unknown to the archive                      restorable              is rejected, unless `take_over` is set
+    a majority                                  cannot be read          resumes the local data, without ownership
+
+In the last case, the leader takes the steps of a start as soon as the bucket answers, and completes no flush before.
+Where a start would restore the archive, the running store is superseded instead.
+
+A survivor of the archive's own cluster is used if it passes both tests of a resume (storage/starts.py), and its log
+goes beyond the archive's. One of a later generation, which never became restorable, is used if its own configuration
+names its directory. That entry follows the restored log, so a new member that lacks part of that log is excluded. One
+of an earlier generation is never used.
+
+The comparison is repeated after the new marker exists, so no flushed write is lost. The survivor's last entries may be
+uncommitted, so writes with an unknown outcome may take effect. If no generation is restorable, nothing limits how far a
+survivor lags, and a start waits for a majority.
 """
 
 from __future__ import annotations

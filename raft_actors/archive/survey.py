@@ -7,6 +7,25 @@ and the *flaws* (missing or damaged objects).
 A survey works from the listing and the small objects in `owners/`, so it finds missing segments and snapshot parts.
 Only reading.py finds damage inside them. Nothing shows that an upload from the last second before a cluster's death has
 vanished.
+
+obstore reads any web page with the status 200, such as a proxy's, as the empty last page of a listing. So each
+conclusion from an absence needs a positive answer:
+
+- *A listing is empty, or ends after a full page.* A read of an absent name gets a bucket's error code, and a second
+  listing finds no more.
+- *The path has no owner.* A read of the first marker gets "no such object".
+- *A start has seen all owners.* The final listing shows the start's own marker.
+- *Earlier owners have left nothing to restore.* A listing shows the start's probe `lives/probe`, which sorts after all
+  snapshots.
+- *A running store has no successor.* The listing shows the store's own record.
+
+Without the evidence, a start or a reader gets the error of an outage.
+
+A listing that shows a flaw is repeated, since it may have missed an object that was being written. If the flaw remains,
+a start fails, and names the best restore point that is left.
+
+A generation's record names up to 10,000 inherited segments, and a start reads the records of all generations that still
+have data. So many restarts within `retain_s` slow a large store's start.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ The modules limits, operation, route, pending_operations, outcomes, direct, lead
 deterministic: they get the time (`now_ms`) and a random generator as arguments. The modules sender, futures, stalls and
 shared_client add the threads. Calls reach the servers' Ray actors through ray_servers.
 
-The design and its safety argument are in docs/internals/design/client.md.
+The safety argument is in docs/internals/safety.md#the-client.
 """
 
 from __future__ import annotations

@@ -17,6 +17,24 @@ the batcher race for the same state, the one that sets the successor wins. "Free
 query gives the fast path back with the same `s`.
 
 This module has no retries, error handling, threads, clocks or locks.
+
+The caller cannot run the batcher: between any two bytecodes, Python may raise `KeyboardInterrupt`, or run a signal
+handler or `__del__` that calls the store. So the caller must hold no lock, and change nothing in two steps.
+
+Why the fast path is safe:
+
+- *One sequence names one batch.* The caller sends only after its attempt is in the chain, and the batcher forms no
+  batch before it has revoked and read the last state.
+- *An operation has one outcome.* Giving back and revoking compete for the same successor, and the winner ends the
+  operation.
+- *No `not_done` is false.* An attempt that may have been sent counts as sent.
+- *A thread's operations keep their order.* A caller takes the fast path only if nothing is queued, and the sender
+  thread revokes before it empties the queue. An interrupted operation is queued ahead of its thread's next.
+- *Nobody waits for a stuck caller.* Others queue their operations, which wakes the sender thread. The batcher ends the
+  attempt after 400 ms.
+
+The attempt has its own socket, which is reused only after the whole answer was read. The sender thread carries the call
+if there is no socket, because Ray's waits defer Ctrl-C, or if an injected fault applies, because its rules need a lock.
 """
 
 from __future__ import annotations

@@ -6,6 +6,14 @@ the kind `CONTACT`, and route.py keeps what their answers have shown.
 A group with a short election timeout can replace its leader long before a call times out. So a client *doubts* a leader
 that has been silent for an election timeout: it asks the other members, and keeps waiting meanwhile. A leader that is
 only slow therefore gets no further call.
+
+A follower answers a lookup without a disk or a quorum. So if one answers promptly, the lookups at other followers get
+the two quick repeats.
+
+After a short outage, two lost lookups would hold both slots until they are overdue. So if quick followers name a silent
+leader, each timeout may be followed by an *extra lookup*, which needs no slot. An overloaded leader looks the same, so
+all its callers together send at most one in 40 ms. Extra lookups lengthen the queue of a leader with under 60 callers
+that suddenly needs over 2 s for an answer.
 """
 
 from __future__ import annotations

@@ -8,6 +8,15 @@ The code calls a table a *frame*. A process on another machine converts its time
 machines' clocks (`_clock_of`), and the run records the error bound of that estimate.
 
 `RunRecorder` is the actor. The functions after it run in the callers that start and stop the actor.
+
+The verdict ILLEGAL needs a complete history. But a client records a write only after the answer, and its process may
+die before the row is sent. To send a row before each write would slow every call. So a process *enrols* with the
+recorder before its first operation. When the run closes, each enrolled process must be accounted for in one of three
+ways. Any other process is a gap, which turns ILLEGAL into UNKNOWN.
+
+- It has *signed off*, which it does only after the recorder has confirmed its rows.
+- It has sent a message since the closing began, and that message announced no more rows.
+- Ray's table of workers says that Ray has ended it as idle, and it had announced no more rows.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ replication.py asks before a leader appends a proposal, and following.py before 
 both reject at any time, so a wrong report costs a rejection or a delay, never an entry. Each member measures its own
 free space (raft_actors/peer/disk/capacity.py), and followers report theirs in their replies; None means plenty. The
 limit depends on the entry's `WriteClass`: deletes and lease renewals may fill a disk further than ordinary writes.
-ADR 30 in docs/internals/decisions.md shows why deletes can always free a full disk.
+docs/internals/safety.md#full-disks shows why deletes can always free a full disk.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ misses nothing that any process has applied:
    only what the holder has applied, and lets no other server attach.
 
 No lease is taken back: a paused holder would not notice. If no lease is asked for, every entry says 0 and nothing
-waits. ADR 34 in docs/internals/decisions.md has the full proof.
+waits. docs/internals/safety.md#read-leases has the full proof.
 """
 
 from __future__ import annotations

@@ -29,6 +29,10 @@ survive a restart of the head with `RAY_gcs_storage=rocksdb`, and `RAY_gcs_stora
 
 Ray does not print an uncaught `HeadUnreachable` while it waits for the head, so a program should catch and print it. A
 driver's exit takes seconds with a dead head, and about a minute with a frozen one.
+
+An abandoned request may take effect when the head is back. So each call reads before it changes anything, and its
+outcome is `unknown` from the first change on. Members and the keeper never abandon a request, which could create a
+member after a shutdown.
 """
 
 from __future__ import annotations

@@ -11,6 +11,10 @@ answer by its offset.
 `StateSlicer` is the server's end of the first transfer. It gathers the byte strings of any size that the state
 machine's `snapshot` yields, until they fill a slice. A receiver uses `SliceTransferMode` to choose between reference
 and inline, and `checked` to verify a slice.
+
+Slices above 64 KiB use Ray's object store. If that loses one or is full, the receiver requests the same bytes inline,
+in small parts. A lost call is only repeated: after four times the previous slice's time, doubling up to 2 s. Silence
+for that long may mean a narrow link, and starts ever longer runs of inline slices.
 """
 
 from __future__ import annotations

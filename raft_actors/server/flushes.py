@@ -3,6 +3,17 @@
 The *archive* is the bucket to which the leader uploads its log, and a client calls `flush` to wait until its writes are
 there. The server (server.py) parks each such call here. The member's peer does the uploading, and reports its progress
 to `update`.
+
+For example, a write is committed as log entry 100, and its client calls `flush()`:
+
+1. The server gets a read index, here 100. Every write that was acknowledged before the flush is at or below that index.
+   A replaced leader gets no read index, and so cannot answer from an outdated commit index.
+2. The peer uploads the log up to entry 100, and then checks that there is no higher owner. Only that check raises the
+   peer's `flushed_index` to 100.
+3. The server answers when `flushed_index` has reached the read index.
+
+If the upload is slow, the server answers `Uploading`, and the client asks again for the same index. With a new index
+each time, a flush beside a stream of writes would never catch up.
 """
 
 from __future__ import annotations

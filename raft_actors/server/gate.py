@@ -4,7 +4,17 @@ Blocking processes would otherwise split into groups that take turns: one is in 
 a busy node the rounds also take the CPU from the callers, until a round carries only one or two calls.
 
 A server cannot tell a starved caller from one that does other work, so each call says whether its client is *in a
-loop* (client/sender.py). docs/internals/design/client.md explains why no renewal or timeout suffers.
+loop* (client/sender.py).
+
+A round waits only if every queued call is in a loop and has at least 200 ms left:
+
+- *A renewal never waits.* It is never in a loop, whatever else its client does. A read lease's renewal bypasses the
+  gate.
+- *A timeout loses at most a tenth* for each round that the call waits for. A held call is still queued, so it expires
+  as not done.
+- *No call starves.* Only a round's answer begins a wait, and the slot of that round is free when the wait ends.
+- *No result changes.* A read's round still begins after the read has arrived. Elections and heartbeats belong to the
+  peer, which has no gate.
 """
 
 from __future__ import annotations

@@ -24,6 +24,12 @@ is never proposed itself, so even a rejection is true of it.
 A batch is applied only once, so its results are true of all its attempts. If an attempt has timed out when its entry is
 applied, all the batch's other attempts get them, joined or not. Otherwise a commit that takes longer than an attempt
 may wait would answer nobody: each repeat would wait for an entry of its own, and time out too.
+
+A repeat does not join in two cases:
+
+- The earlier attempt is still queued, so that under overload each can expire as not done.
+- The earlier attempt has used half of its time in flight, at most 1 s. Its entry may be stuck behind full disks, and
+  only the peer can reject the repeat with that reason in time.
 """
 
 from __future__ import annotations

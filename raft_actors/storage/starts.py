@@ -8,6 +8,24 @@ uploaded last is missing from their STARTS file.
 The file is JSON. A start's *end* is the term and index of the last log entry when that start was over:
 
     {"current": "c3", "ended": {"a1": [2, 150], "b2": [5, 900]}}
+
+A clone and its original must never upload under one owner number, or they would upload different entries for one index.
+So every start acquires a new owner number, even if it resumes local data. A clone does not inherit the start id. A
+leader uploads only under an owner number whose record holds the leader's start id. Hence the writers of one generation
+are the members of one running Raft cluster.
+
+The clone may also start later, from its older state. So local data resumes only if it holds the archive's last entry,
+which takes two tests:
+
+1. *The log is long enough.* The start takes the shortest log that could win an election, and compares its last entry
+   with the archive's, by term and then by index (Raft §5.4.1).
+2. *The entry was written on these disks.* The log may have compacted the entry, so contents cannot be compared.
+   Instead, each peer writes the file `STARTS` before it runs. The file lists the starts that ran on the disks, each
+   with its last log entry. The start that uploaded the archive's last entry must be listed, and must have ended at or
+   after that entry.
+
+If the second test fails and the files may be incomplete, either choice could lose writes. The start then raises
+`ArchiveRejected`, and the user chooses.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Durable actors: classes whose attributes are committed with each call.
 
-This folder runs in the user's actor. The design and its safety argument are in docs/internals/design/durable-actors.md.
+This folder runs in the user's actor. The safety argument is in docs/internals/safety.md#durable-actors.
 
 The files at the top are what users or stored data depend on, and the boundary to the store:
 

@@ -34,6 +34,9 @@ writes a whole state from outside the actor.
 
 Releases only add to these formats: a reader ignores what it does not know, and rejects a manifest with a higher format
 number.
+
+Values under `.durable/` are unpickled, so clients reject public writes there. Servers cannot check that, since they
+must apply old logs as before.
 """
 
 from __future__ import annotations

@@ -4,6 +4,11 @@ For example, a store is created empty while the node of an earlier store with th
 the empty store is deleted. The earlier store's directory may be its only copy, so it stays, and the caller is told.
 
 A directory is deleted only on evidence that it is the group's (`own_directories`). Missing evidence spares it.
+
+Before it kills a member, the caller asks for the recorded genesis, or for what an unfinished start has found. It then
+lists all directories, and deletes those of that history, the empty ones, and the damaged ones that the configuration
+lists. Each node checks again that a directory is the listed one. Without an archive, a store that runs on outdated data
+spares its successor, even in quarantine.
 """
 
 from __future__ import annotations

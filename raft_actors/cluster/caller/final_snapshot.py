@@ -10,6 +10,11 @@ The next start may bring a changed class, which would give the old commands othe
 
 A failure loses nothing, because the log still has the commands. So it only gives a warning. `replay_warnings` is the
 next start's side.
+
+If the hashes differ, the shutdown first waits for the peers to stop a diverged minority. A last check finds any command
+after the empty entry, because a restarted peer forgets that its log was closed. If the shutdown is killed, the logs
+reopen after 60 s. The log is not deleted, in case `snapshot` is faulty, but a starting peer keeps in memory, and so
+sends, only the entries after its newest snapshot.
 """
 
 from __future__ import annotations

@@ -6,7 +6,32 @@ the leader for a snapshot beyond index 100. Member 2 is *due* once the leader ha
 and 1 report no fault and hold entry 101.
 
 The repair makes the group depend on the other disks, and members answer from memory. So each condition proves that one
-of those disks works now. docs/internals/design/keeper.md has the argument.
+of those disks works now.
+
+A repair takes these steps:
+
+1. The voter reports the fault in two checks in a row. The keeper notes the first check's commit index.
+2. The leader appends an empty entry if it has no later one. It writes a snapshot beyond that index from memory, and
+   reads it back before the file gets its name. A leader with a fault transfers leadership instead.
+3. A majority reports no fault, and holds an entry beyond that index.
+4. The keeper chooses a node.
+5. The annotations count the repair, and name the directory and its machine.
+6. A running member is moved, and any other's slot is emptied.
+7. Once all slots vote, the old directory is quarantined, and the annotations close the repair.
+
+These are ordinary repairs, and safe for four more reasons:
+
+- *The remaining disks work.* Members answer from memory, so step 3 needs a synced write after the report. If all share
+  one hung disk, nothing changes.
+- *The new member does not take the leader down.* It needs the leader's snapshot, which may have rotted unread, so step
+  2 replaces that file. That read may come from the page cache, and the file may rot later. So a peer that cannot read
+  its snapshot writes another, and exits only if its server lacks the state.
+- *A crash neither loses a count nor adds one.* Step 5 is committed before step 6, and a named repair is not counted
+  again. A restarted keeper repeats steps 1 to 3. The annotations also keep the slot off the bad machine.
+- *No step waits for the bad disk.* The keeper makes no test write there, kills the actors without closing the log, and
+  does not await the quarantine.
+
+A later repair may use the machine once a test write returns. A disk that still hangs delays the keeper once, by 20 s.
 """
 
 from __future__ import annotations

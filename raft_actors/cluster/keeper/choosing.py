@@ -5,6 +5,22 @@ both. Each may be the only copy of acknowledged writes, and the terms of differe
 choose. But a directory from before a restore is merely left unopened.
 
 `reports` are the result of a survey: the group's directories on each live node (surveying.py).
+
+A start opens a cluster only if no restore or recovery has replaced that cluster. If the nodes hold several such
+clusters, the start raises, because neither Raft terms nor clocks show which cluster is in use. A single directory of an
+unrelated store causes this error, since that directory may be the store's only copy. Two clusters of one history can
+exist too, as after two restores of one backup. The keeper then ignores a cluster without a majority, but only if the
+other cluster has enough voters for a majority of the largest cluster's slots. So a restored cluster that still has one
+voter is neither chosen nor ignored: it may be abandoned, or hold the latest writes. The keeper repeats this check after
+each survey until a majority runs, and before it acquires the archive or quarantines a directory. If the members already
+run a cluster that must be ignored, the start begins again. All clusters that the archive has a record of count as one
+cluster, and the archive decides among them.
+
+A start knows only the live nodes. If an outdated cluster's majority runs before a node of the cluster in use has
+joined, it serves, unless an archive says otherwise.
+
+A restore before 4.1 proves only its direct predecessor, by the cluster id. If that link is gone, the clusters count as
+unrelated, as do two attempts to begin from one `source`. That rejects a start or spares a directory, and loses nothing.
 """
 
 from __future__ import annotations

@@ -5,6 +5,16 @@ A holds the data, but would answer no client. So repairs.py empties the target's
 node is left, or time runs out, a target on A is still better than none: its data outlasts the source's node.
 
 A restarted keeper has forgotten these nodes, and may try each of them once more.
+
+A target has *failed* if its `restore` has raised three times in a row, its process has exited three times, or its actor
+cannot be created. A slow restore is no failure. After a failure:
+
+1. If a suitable node is untried, the keeper empties the slot and fills it there.
+2. Otherwise the target stays with its data, and votes 30 s before the deadline.
+3. The *last try* begins when 30 s are left, plus the time that a failed target took. From then on, no target with data
+   is replaced, and one that has not started returns to a node where a target got the data.
+
+Only a learner is removed, and only while the source serves, so no acknowledged write is at risk.
 """
 
 from __future__ import annotations

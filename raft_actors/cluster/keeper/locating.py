@@ -7,6 +7,27 @@ A *stray* member runs on another directory than the configuration names, for exa
 over the address of the member's node. The keeper kills a stray member once the member's own directory is found.
 
 `reports` are the result of a survey: the group's directories on each live node (surveying.py).
+
+Members are pinned by address or label, because a machine that returns has a new node id. If it has a new address too,
+Ray would wait forever. The keeper kills the waiting actor only once it has found the directory that the log names, and
+creates the member there. Three rules guard against an old copy, which could vote twice in one term:
+
+- If two machines hold the directory, neither is started.
+- A silent live node may hold a newer copy, so the member waits for up to 30 s.
+- No directory is opened whose log ends before what a leader knows the member to have acknowledged.
+
+A node that Ray has declared dead may only be cut off, so the old process may still run. Its peer has the start counter
+`k`, and the successor at least `k + 1`.
+
+1. The old process votes or acknowledges only what is synced to its directory.
+2. The new one locks and reads the directory, and syncs its counter, before it sends anything.
+3. A member that has heard of `k + 1` drops every message from `k`.
+
+On one machine, `flock` makes the new process wait. A disk that moves is detached first, so the old process fails at its
+next write. Either way, the new process reads all that `k` has promised. That does not hold for a copy, or a disk that
+two machines write. The three rules detect only some such cases, so "no old copies" remains an assumption
+(docs/internals/safety.md#assumptions). A user's own storage gets a label that surveys can read. Without it, a start
+with the wrong `storage` would create an empty group.
 """
 
 from __future__ import annotations

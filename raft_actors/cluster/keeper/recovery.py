@@ -16,6 +16,15 @@ A keeper that crashes continues from the record. The first record precedes the f
 first new member. So no keeper kills the new members, or keeps the old members.
 
 With a `placement`, a recovery by `recover_after_s` waits for live nodes with the members' labels.
+
+A recovery is safe for three more reasons:
+
+- *No flushed write is lost.* The new start id's marker supersedes the old owner.
+- *A wrong decision costs availability, not data.* Killing members changes no directory. If a majority of the
+  directories is on live nodes when the archive is reviewed, the group resumes.
+- *Resuming the returned directories loses no write of the recovered group*, which serves only once it is restorable.
+  The next attempt acquires ownership and then lists the archive. If that shows the first snapshot, the recovered group
+  resumes instead.
 """
 
 from __future__ import annotations

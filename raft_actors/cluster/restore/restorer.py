@@ -16,6 +16,12 @@ Every restore takes the same steps, and `Restorer` lists them in this order:
 
 The restorer dies with its creator, which is the keeper or a caller. The next attempt removes or completes whatever the
 restorer left on disk.
+
+The rename is the moment at which a restore takes effect. After a crash before the rename, the next start finds outdated
+data or none, and restores again. If a survivor is already quarantined by then, that start completes the rename of its
+copy instead. After the rename, it finds data of the highest owner, and resumes. The record precedes the rename, so no
+directory has its final name while the archive does not know its cluster id. For the same reason, the record of a new
+store precedes the first write to any member's log.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 Otherwise the uploads would end in silence, and a later restore would lack every write since. Continuing the archive
 unasked is no alternative: a directory does not record the bucket's endpoint, and a clone of production's disks would
 reach production's archive.
+
+The keeper compares the start with the `COPY` file of the directory with the newest log. A majority always includes a
+directory of the last start that elected a leader. So the keeper repeats this check before it opens any directory, until
+a majority has run.
 """
 
 from __future__ import annotations

@@ -9,6 +9,21 @@ cannot take their renewals (core/log_time.py). The feed notes the log's last ind
 entry 100, `served_ms` becomes the current time, and the feed notes the log's new last index. So `served_ms` stands
 still during a long backlog, and while entries cannot be committed. An idle server is probed with empty calls, so that
 its `served_ms` advances too.
+
+The server numbers its proposals (server/proposals.py). It answers "done" if the number comes back with the committed
+entry, and "not done" if the peer rejects the proposal. Four orderings make these answers true:
+
+- The peer records the number in the step that appends the entry, so every delivery names it.
+- It forgets all numbers in the step that ends its leadership, before it accepts anything from another leader, and tells
+  the server after its earlier deliveries. So no number is attached to an entry that another leader has written or
+  committed.
+- Both sides forget the numbers when the server attaches again.
+- A rejection is sent in the step that rejects, and nothing was appended.
+
+So a server answers "done" only if its own peer committed the entry as leader. Lease reads depend on that. A later
+leader has that entry before its own first one, and its lease is valid only once its server has applied one of its own.
+So it misses no acknowledged write. If the old server acknowledged an entry that the new leader had committed, the new
+leader's server might still lag behind that entry.
 """
 
 from __future__ import annotations

@@ -10,6 +10,15 @@ snapshot. The member takes two steps, each when its newest snapshot is `PAUSE_MS
 The older snapshot counts together with the log between the two snapshots. They usually have one and a half times the
 state's size. Both rules add a margin, so that a small store keeps them. They depend only on the measured files and the
 reported state, and so hold after a restart too.
+
+A member keeps a single snapshot after a fetch, after an idle log has shrunk to its target, and after a store was
+emptied. If that file rots, the member must be replaced. An emptied store cannot keep a second, small snapshot: that
+needs a newer entry, and an idle leader cannot tell when each follower has taken its first. A user's class is never
+treated as emptied, because its older snapshot is the way back from a wrong `snapshot` method.
+
+Shrinking only schedules an ordinary snapshot and compaction, so a wrong size costs no entry. It waits for the archive's
+upload, and while the newest snapshot is known to be unreadable. It ends, because each further snapshot needs the size
+to halve, or a restart or a fetch.
 """
 
 from __future__ import annotations

@@ -2,6 +2,14 @@
 
 A kill lands only while a task waits, so a search could not try a crash between two changes in one turn. Only the first
 run is traced, so that a debugger works in all others.
+
+*Two changes of `sim.outside` in one turn end the search.* A kill between them would need a trace function in every run
+and replay, and only the user knows whether they are atomic. So does an outside object that cannot be read, such as an
+open file: a kill would also have to undo its buffers. An audit hook finds the files that are opened by name, and a
+listing of the run's new folders finds those of C libraries. With `batch_writes=False` it also lets the task wait around
+each operation, so that writing a file and renaming it needs no edit. A profile function counts the real locks that the
+task takes, and the task never waits while it holds one, because a kill would not release it. Unwinding the killed task
+would, but it would also flush its files and run its `finally` blocks, and so hide bugs.
 """
 
 from __future__ import annotations

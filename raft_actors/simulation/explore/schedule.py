@@ -9,6 +9,11 @@ faults at any time, which also finds the bugs that need several of them, or anot
 *Runs with stalls* also repeat the first run, and pause a few tasks briefly (stalls.py).
 
 With a user's rules, Raft is under test and not the scenario, so `member_trials` replaces all of these.
+
+A request takes 10 µs to leave, so a kill can land just before it. Writes that leave together get their crash points
+from a second fault-free run, in which each write ends before its task continues. Cutting a batch short would miss a
+later change outside the store. Kills are enumerated to cover every crash point, and alternate with other runs, so other
+findings take at most twice as many runs.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A patch file is a unified diff below a header with these lines:
 
-    Class:    the kind of bug in docs/internals/raft-safety.md (`B5`, `schedule 5`), or `own` if it is not listed.
+    Class:    the kind of bug in hazards.md (`B5`, `schedule 5`), or `own` if it is not listed.
               The file's name begins with the class: `b05-...`, `schedule05-...`, `own-...`
     Broken:   one sentence that says what the patched code does wrong
     In:       the functions that the patch changes; a test fails if the patch applies anywhere else

@@ -7,7 +7,7 @@ Opening a corrupted directory may give only these results:
 - a rejection, `LogDamaged`, that names the file and an offset not after the change, and says what to do;
 - the log without its end, and it counts torn bytes: only from the change on, and only if no *mark* after it survived
   (docs/internals/formats.md: a group header, a synced mark, the header of a later file). A single bit or byte can so
-  take the last group before its mark is there, and nothing else (docs/internals/raft-safety.md); a lost sector or a
+  take the last group before its mark is there, and nothing else (docs/internals/safety.md); a lost sector or a
   shorter file can take what lies in it with its marks. A file cut short at the end of a group is an older state of the
   directory, and looks like one: nobody can tell.
 

@@ -1,6 +1,6 @@
 """Replays dangerous orders of events ("schedules") in a Raft group that is driven step by step (rig.py).
 
-The number in a class name is the schedule's number in docs/internals/raft-safety.md.
+The number in a class name is the schedule's number in tests/campaigns/mutants/hazards.md.
 """
 
 from __future__ import annotations

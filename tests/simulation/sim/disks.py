@@ -116,7 +116,7 @@ class Disk:
         """Flips a bit in the oldest log file, if that is in `_settled`. Returns a description, or None.
 
         Others are left alone: a flip in the last group, before a mark says that it was synced, is beyond what is
-        promised (docs/internals/raft-safety.md). A newer file alone says nothing: a start that ended too early leaves
+        promised (docs/internals/safety.md). A newer file alone says nothing: a start that ended too early leaves
         one, too.
         """
         if self._files is None:

@@ -1,4 +1,4 @@
-"""An election survives syncs that take longer than the election timeout (ADR 1)."""
+"""An election survives syncs that take longer than the election timeout (docs/internals/safety.md)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """`FileStorage` opens a damaged log: flipped bits, truncated files, misplaced records. The file system is simulated.
 
 A *mark* is a record which says that everything before it was synced. Damage before a mark must raise `LogDamaged`,
-unless no data is affected. Only an unmarked last write group may be dropped as torn (docs/internals/raft-safety.md).
+unless no data is affected. Only an unmarked last write group may be dropped as torn (docs/internals/safety.md).
 """
 
 from __future__ import annotations

@@ -20,7 +20,25 @@ and then takes these steps on the target:
 A start or a deletion of the target removes all keys that the manifest does not name, including those of an unfinished
 copy. But it then removes the guard key too. Every commit of the copy after the first compares the guard key and the
 manifest, and from the mark on also the head key. So an incomplete copy never takes effect, and the copy starts over.
-docs/internals/design/durable-actors.md has the safety argument.
+
+A copy moves attributes and records together, as bytes: the attributes share one pickle memo, and newer records would
+answer a repeat whose effect is gone.
+
+*The copier removes nothing in use*, only prefixes that the compared manifest does not name. Only a first start and
+another copier write those. The copier's first commit ends an earlier first start's chain, and a later start or copier
+fails the comparison. After its first commit, a deletion removes keys only while there is neither a manifest nor a head
+key, so it stops at the switch. A clean-up compares the head key, which the switch rewrites.
+
+*No commit of the old state follows the switch*, because the head key has a new version. It still names the same
+instance, since a start would have rewritten the manifest, so that instance reloads. The value has an extra word, or an
+instance settling an unknown commit could find its own value and continue on the old state.
+
+The target keeps its job and its list of replaced actors, so none returns. A running actor would at once migrate a copy
+of a lower version, so the copier asks Ray first, and the manifest's comparison excludes a later start.
+
+A copy reads the source's own messages at the same write as its state, through a watch: two scans would miss a timer
+that comes and goes. The switch requires that the target's messages are unchanged. Another sender's message belongs to
+two states, so the copy raises while one is stored.
 """
 
 from __future__ import annotations

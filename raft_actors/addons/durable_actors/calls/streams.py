@@ -22,6 +22,9 @@ Further rules of a stream:
 - The caller can get items of two runs in three cases: the second run of such a stream differs from the first,
   `retry_exceptions` retries the stream, or a crash follows a deletion or a copy in mid-stream. In the last case, a sync
   actor whose new process is the first to load the replaced state raises `Interrupted` instead.
+
+Ray drops a repeat's ordinary error like an item, which would look like a normal end. So unless a run is certainly the
+first to send items, its error fails the whole Ray task. A host treats every error of a stream that way.
 """
 
 from __future__ import annotations

@@ -27,6 +27,15 @@ The file has three sections: reading bundles, the rules for which paths share a 
 In a full store, a value that compresses worse can raise `StoreFull`, even if it replaces a text of the same length, or
 is appended to a `kv.List` that has reached its `maxlen`. Removals still work. The quota and `size_bytes` count
 compressed bytes, whereas the sizes of attributes and the metrics count uncompressed ones.
+
+The entity updates its map of paths only once it knows that the commit applied, and reloads if the outcome stays
+unknown.
+
+*Lost compression is growth*, or replacing zeros by random bytes could use the overdraft. So that trimming and counting
+work in a full store, two kinds are excused: that of a bundle which only loses paths, and 2 % of the rewritten bundles,
+between 64 bytes and 1 KiB per commit. Many calls can add these amounts up, as far as the values' uncompressed size.
+
+*Decompression stops at 256 KiB.* A larger or damaged bundle, or a path stored twice, raises `ValueUnreadable`.
 """
 
 from __future__ import annotations

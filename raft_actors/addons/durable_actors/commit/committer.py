@@ -27,6 +27,11 @@ been answered (`is_awaited_read`), so dropping a read loses nothing.
 
 With write-behind, a call may be answered before its commit. The committer then tracks the time of the oldest such
 answer (`answered_s`), and reports if such calls are lost (`on_loss`).
+
+A call that frees space must succeed, but its commit needs space too. So a rejected commit is sent again without
+results. If its pickles, queue items and messages have not grown in sum, it may use the overdraft. The first commit was
+not applied, and both compare the head key, so a change still applies once. Only the actor knows the pickles' sizes, so
+the command itself asks for the overdraft. Old log entries do not ask, and keep their results.
 """
 
 from __future__ import annotations

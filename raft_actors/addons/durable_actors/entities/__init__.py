@@ -2,7 +2,7 @@
 
 The entities of one class and name are a *collection*. A *host* is a Ray actor that holds some of them in memory. The
 first call of `sessions["ann"]` activates that entity in its host, and the host deactivates the entity when it is idle.
-The design and its safety argument are in docs/internals/design/entities.md.
+The safety argument is in docs/internals/safety.md#entities-and-messages.
 
 A key in the store, the *plan*, names the present hosts (raft_actors/addons/durable_actors/collection_keys.py).
 

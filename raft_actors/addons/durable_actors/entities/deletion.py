@@ -25,6 +25,22 @@ A *tombstone* is one key with up to `IDS_AT_ONCE` hashes. For example, a state w
 3. Further commits remove any remaining keys (`StateRemoval.finish`).
 
 A deletion from outside never loads the entity, so it also works if the entity cannot load, or kills its host.
+
+A deletion removes other senders' messages, then the state's own, then its data; the first 2,000 keys go in one commit
+with the head key. A start or dispatcher that finds no manifest removes leftover own messages, so no old timer fires on
+a fresh state.
+
+*Nothing stale creates the entity.* An *activation*, an entity in memory, ends if its state has vanished. A new one that
+finds no state takes the head key, and then checks its call against the hashes, or that its message is still stored. A
+deletion after that check fails the creating commit. So telling the host only speeds things up.
+
+*A self-deletion replaces the write of its call's last checkpoint.* It compares the head key and carries the call's
+messages, and the committer accepts nothing after it. If its answer is lost, the random name of its key of hashes shows
+whether it applied.
+
+*`prune` deletes no recent change.* It reads the time of the last change from the head key, and deletes conditional on
+that key's version. A sender's commit does not write its target's head key, so the deletion also requires that the
+entity has no message of another sender. An earlier message keeps the entity, and a later one creates it anew.
 """
 
 from __future__ import annotations

@@ -20,6 +20,8 @@ has submitted, as when a client of Ray Serve hangs up. So a thread that runs no 
 The same references count a caller's unfinished calls for `max_pending_calls`, also for an async class.
 
 The caller's route (routes.py) keeps its lines in an `OpenCalls`. Only `EarlierCalls.wait` runs in the host.
+
+The caller enforces `max_pending_calls`. A host would leave gaps in the order, and reject the retry of a committed call.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 For example, `kv.send(self.remind, delay_s=60)` adds a key to the sender's commit. A minute later a dispatcher, which
 watches such keys, asks the message's target to run `remind`. One commit then saves the method's changes and deletes the
 key. The target is the sender itself, or an entity: one of the many durable objects that share a process (entities/).
-The design and its safety argument are in docs/internals/design/entities.md.
+The safety argument is in docs/internals/safety.md#entities-and-messages.
 
 - stored.py: the keys and the values of the stored messages.
 

@@ -34,11 +34,15 @@ lock. The delivery keeps the mutex, so that call could never release the lock. S
 A failed message runs again only if an operator repeats it. "One more attempt" increments the stored `attempts`.
 
 `deliver` is the entry point. `_Delivery` makes the call on the target, and `_Run` takes the three steps inside that
-call. docs/internals/design/entities.md has the safety argument.
+call. docs/internals/safety.md#a-message-is-applied-once has the safety argument.
 
 `SystemExit(1)` and the like count as changes that cannot be committed. Whatever a thread changes during the method
 counts as the method's change. A failed message that has repeated a `kv.once` id should be removed, because its call has
 taken effect. After a crash, the method may run again under another task id.
+
+If the method raises after a change, the commit that deletes the key also writes a *failed* message. That commit
+compares the failed message's key too, because an operator may lower its count. A method that the event loop's end
+cancels after a change is undone as in a crash.
 """
 
 from __future__ import annotations

@@ -12,6 +12,9 @@ message is missed, because the dispatcher keeps asking until the watch reports t
 
 The file also has `is_waiting`, which a host asks before it loads an entity for a message, and the methods through which
 a test's simulated clock waits for the deliveries.
+
+A new dispatcher delivers nothing until it has read all messages, because the last page may hold the earliest. Messages
+without a delay keep the order of their versions, because the senders' clocks differ.
 """
 
 from __future__ import annotations

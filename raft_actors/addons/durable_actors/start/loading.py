@@ -22,6 +22,28 @@ shorter way. If that fails, the entity takes the four steps.
     the read finds    the shorter way           further requests to the store
     a state           `Loader.load_at_once`     none: the entity's first commit takes the head
     no key at all     `Loader.take_if_empty`    one, which takes the head
+
+Why the shorter ways are safe. An activation reads the head key, manifest and data at one moment. Its first commit takes
+the head key, conditional on the version read. Every commit, deletion and copy changes that version, so it applies only
+to the state that was read.
+
+*That commit precedes every answer and item*, even of a read or replay. If a retry that raises without a change only
+compared, a dead host's delayed commit could apply after the caller got the error. For the same reason, an error before
+the head key is taken has an unknown outcome.
+
+This leaves the manifest alone, so a mark or a copy may name an earlier instance. Without leases that is harmless: the
+version still changes, and every instance reloads. Unusual states, and every further load, take the head key before
+reading, so a busy rival makes a call run at most twice.
+
+For a new entity, the host takes the head key on the condition that the entity has no keys, then commits the state and
+messages of `__init__`, and then the call. *The first two must be separate writes.* A single delayed write would find
+its condition true again after another host had created the entity and the user had deleted it (the ABA problem).
+Separately, a delayed first write leaves only a head key, and a delayed second fails, because versions are never reused.
+
+A start waits through any outage, because its first calls may be repeats that must not be reported as not done.
+
+A state of another job is rejected. A wrong inheritance can be cured and a wrong deletion cannot, so it asks the user. A
+restart does not ask: the head key or the crash history shows an earlier load.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ state since the scan. Such an entity is read alone, as `kv.read_durable` does, a
 query.
 
 Only `to_frame` imports this module, because pandas is optional.
+
+`to_frame` takes `allow_pickle` from the handle, because whoever can plant a pickle can change the plan too.
 """
 
 from __future__ import annotations

@@ -18,4 +18,13 @@
 - suspects.py: bars an entity that keeps killing its host.
 - deactivation.py: how an object ends, with its `__ray_shutdown__`.
 - reporting.py: the host's status and metrics.
+
+A shared client may start its task inside one entity's `__init__`, so discarding an entity cancels only its calls and
+the tasks that refer to it. Others can change only objects that nothing saves.
+
+Reference counting frees a dropped object, because the cycle collector counts objects and not bytes, and would let many
+large caches pile up. So no frame or call may keep an exception after passing it on: its traceback holds the object.
+
+An open call takes more memory in Ray than a small entity, and the allocator would keep part of that after a burst of
+calls. So at the next pause, a host returns its freed memory to the system.
 """

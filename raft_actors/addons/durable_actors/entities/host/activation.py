@@ -11,7 +11,25 @@ actor. call_hooks.py and entity_object.py have the differences. An activation is
 
 `Activation.deactivate` is the only way out, whatever the cause. Each call that is still open then raises `Deactivated`,
 and the host tries that call again, or fails it (host.py). deactivation.py ends the user's object.
-docs/internals/design/entities.md has a table of the states against all events.
+
+An entity is evicted only without an open call, unsaved change, task or thread. The host tries open calls again under
+their ids, unless this table says otherwise:
+
+    event                activating                 active                            deactivating
+    a call or message    waits                      runs                              a new activation awaits the hook
+    a method raises or   a cancelled load passes    commits                           commits nothing
+      is cancelled         to the next call
+    the load fails       the call raises (*)
+    a commit fails       the call raises            the hook runs; activating
+    `delete`, `prune`    deactivates                deactivates; begun calls raise
+    self-deletion        raises                     as above, after its commit        deletes nothing
+    a later host asks    as when active             deactivates without open work,    answers after the hook
+                                                      or after the timeout
+    the head is taken    reloads or deactivates     deactivates at its next commit
+    `stop()`             deactivates; calls raise   the same                          awaits the hook
+    the host dies        Ray retries                the same, without a hook          the hook is cut off
+
+(*) The entity is then deactivated, unless calls wait or it was active. The *hook* is the object's `__ray_shutdown__`.
 """
 
 from __future__ import annotations

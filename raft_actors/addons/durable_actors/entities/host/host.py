@@ -26,6 +26,13 @@ No stored state depends on the asking. If two hosts load one entity, its head ke
 
 The class has four sections: the transport, which a subclass supplies; the actor's methods; where a call or a message
 runs; and three background tasks, which follow the plan, delete answered results, and deactivate idle entities.
+
+A call *attracts* others if it makes them run in the old host. Only calls from before the deployment attract others, or
+overlapping clients would keep the entity forever; a later call attracts only its callbacks. Pending `ObjectRef`s
+attract calls too, because only the old host can get their values.
+
+The timeout deactivates the entity but does not kill the old host, whose callers would get no retry. If a host dies
+after forwarding, the call is repeated, so an entity also replays a recorded exception.
 """
 
 from __future__ import annotations

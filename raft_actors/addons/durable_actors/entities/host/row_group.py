@@ -14,7 +14,21 @@ again and succeed, after the deposit.
 
 If the commit is rejected, as for an attribute that cannot be pickled, nothing shows which row is at fault. The host
 then tries the call again with only the first row, and the caller sends the next 2 rows, then 4, and so on. Both tries
-have the same id, so at most one of them commits (docs/internals/design/entities.md#maps).
+have the same id, so at most one of them commits.
+
+A *piece* is the Ray call that has brought the rows. Each row still applies at most once, in order:
+
+1. Both tries have the piece's task id. The second takes the head key before it reads, so any earlier commit with this
+   id either shows in the records or can never apply. A try that finds the record answers all its rows.
+2. Both begin at the first row, and the second follows only a failure. So a piece commits at most once per entity, with
+   a prefix of the rows.
+3. The tries keep the mutex and count as one open call, so neither a duplicate nor a move comes between them.
+
+If the last try ran and is known not to have committed, its rows are not applied. Otherwise the rows that it was allowed
+are unknown. If it never ran or was interrupted, all rows are unknown, because an earlier attempt may have run more.
+Later rows still run, since their commit shuts out a delayed one. But the map stops if a whole piece fails, because a
+forwarded call may still be running, and in an outage. A timeout stops the sender under a lock, so no row marked as not
+applied leaves afterwards.
 """
 
 from __future__ import annotations

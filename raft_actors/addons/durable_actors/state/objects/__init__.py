@@ -21,4 +21,18 @@ Start with pickling.py. A reduction is what `__reduce__` returns: the recipe by 
 - trials.py: keeps a trial load, which checks that a pickle can be loaded, from changing the living object.
 - unsaveable.py: the error for a value that cannot be saved.
 - missing_classes.py: reads attributes without their classes.
+
+What plain pickling would get wrong:
+
+- *Incomplete pickles.* Known classes have a rule that saves the whole object or rejects it. Rules and trial loads run
+  inside the dirty check, so a rejection precedes every write and answer. A trial gets a placeholder for the durable
+  object, and only a failure that names it is excused: excusing more would commit unloadable states. No warning decides
+  what is saved. A new rule belongs in `state/objects` if it needs the actor, and otherwise in
+  `kv/pickling/type_rules.py`.
+- *Shared memory.* After a load, a write must reach the objects that it reached before. So overlapping views are saved
+  as offsets into their common memory, and pandas blocks with their sharing. An overlap between an attribute and an
+  entry is an error.
+- *`ObjectRef`s.* Becoming ready is a background change. A dirty check first attributes the call's changes, then polls
+  the references, and repeats if one is ready. Both results enter one checkpoint, with no user code between them. So a
+  saveable value that a call has read is committed before the answer, and a call that only waits gets no partial record.
 """
