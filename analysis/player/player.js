@@ -155,12 +155,16 @@ function layOutStage() {
   stage.setAttribute("viewBox", `${-width / 2} ${-height / 2} ${width} ${height}`);
 }
 
-/** Returns the point at a share of the way from one member's rim to another's, `aside` to the right of the link. */
-function pointOnLink(src, dst, share, aside = 0) {
+/**
+ * Returns the point at a share of the way from one member's rim to another's, `aside` to the right of the link.
+ * At both ends of the way, a shape of this `width` stays clear of the member.
+ */
+function pointOnLink(src, dst, share, aside = 0, width = 0) {
   const [from, to] = [places.get(src), places.get(dst)];
   const length = Math.hypot(to.x - from.x, to.y - from.y) || 1;
   const [dx, dy] = [(to.x - from.x) / length, (to.y - from.y) / length];
-  const along = MEMBER_RADIUS + share * (length - 2 * MEMBER_RADIUS);
+  const margin = MEMBER_RADIUS + Math.min(width * (0.2 + 0.4 * Math.abs(dx)), (length - 2 * MEMBER_RADIUS) / 3);
+  const along = margin + share * (length - 2 * margin);
   const degrees = (Math.atan2(dy, dx) * 180) / Math.PI;
   return { x: from.x + along * dx - aside * dy, y: from.y + along * dy + aside * dx, degrees };
 }
@@ -238,7 +242,7 @@ function lookOf(message) {
 function messageShape(message) {
   const { caption, tone } = lookOf(message);
   const [width, height] = caption ? [6.4 * caption.length + 14, 20] : [11, 11];
-  const classes = `${tone} ${message.isReply ? "reply" : "request"} ${message.estimated ? "estimated" : ""}`;
+  const classes = `${tone} ${message.isReply ? "reply" : "request"}`;
   const label = `${titleOf(message)} from ${message.src} to ${message.dst}`;
   const body = svg(
     "g",
@@ -248,8 +252,10 @@ function messageShape(message) {
     svg("text", {}, caption),
     svg("path", { class: "cross", d: `M${caption ? width / 2 + 2 : 0} 0m-6 -6l12 12m0 -12l-12 12` }),
   );
-  const trail = svg("path", { class: `trail ${classes}` });
-  return { body: byId("messages").appendChild(selectable(body, message)), trail: byId("trails").appendChild(trail) };
+  const trail = svg("path", { class: `trail ${tone} ${message.estimated ? "estimated" : ""}` });
+  byId("messages").append(selectable(body, message));
+  byId("trails").append(trail);
+  return { body, trail, width };
 }
 
 const titleOf = (message) => (message.isReply ? `Reply to ${message.kind}` : message.kind);
@@ -260,7 +266,8 @@ const isShown = (message) => byId("heartbeats").checked || !isRoutine(message);
 function drawMessages(time) {
   const inFlight = messages.filter((message) => message.at <= time && time < message.end && isShown(message));
   for (const message of new Set(messageShapes.keys()).difference(new Set(inFlight))) {
-    for (const element of Object.values(messageShapes.get(message))) element.remove();
+    messageShapes.get(message).body.remove();
+    messageShapes.get(message).trail.remove();
     messageShapes.delete(message);
   }
   for (const message of inFlight) {
@@ -270,14 +277,14 @@ function drawMessages(time) {
 }
 
 /** A lost message stops on its way and fades. One that never arrives waits half way. */
-function moveMessage(message, { body, trail }, time) {
+function moveMessage(message, { body, trail, width }, time) {
   const elapsed = time - message.at;
   const progress =
     message.fate === "open" ? Math.min(0.5, elapsed / typicalFlight) : elapsed / (message.end - message.at);
   const limit = DIES_AT[message.fate] ?? 1;
   const isDead = progress >= limit;
-  // Messages keep to the right, and clear of the members, so that the two directions do not hide each other.
-  const point = pointOnLink(message.src, message.dst, 0.1 + 0.8 * Math.min(progress, limit), 9);
+  // Messages keep to the right, so that the two directions do not hide each other.
+  const point = pointOnLink(message.src, message.dst, Math.min(progress, limit), 9, width);
   const origin = pointOnLink(message.src, message.dst, 0, 9);
   const opacity = isDead ? 1 - (0.6 * (progress - limit)) / (1 - limit) : 1;
   setAttributes(body, { transform: movedTo(point), opacity });
@@ -431,7 +438,7 @@ function drawViolation(time) {
   if (!violation) return;
   byId("violation").hidden = false;
   byId("violation").classList.toggle("future", violation.at > time);
-  update("violation", violation, () => [html("b", {}, `Violation of ${violation.property}. `), violation.text]);
+  byId("violation").textContent = violation.text;
 }
 
 // -- the timeline -----------------------------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 import pandas as pd
 
+from raft_actors.analysis.checker.raft import RaftViolation
 from raft_actors.analysis.frames import events_of
 from raft_actors.analysis.player.faults import ShownFault
 from raft_actors.analysis.run import Run
@@ -27,7 +28,7 @@ STANDINGS: Final = {
 class Sentence(NamedTuple):
     at_ns: int
     topic: str
-    """One of "fault", "role", "vote", "log" and "violation"."""
+    """One of "fault", "role", "reply", "log" and "violation"."""
     text: str
 
 
@@ -49,7 +50,8 @@ def of_states(member: int, spans: Sequence[RolePeriod]) -> Iterator[Sentence]:
         if span.state in STANDINGS and span.state != before.state:
             yield Sentence(span.begin, "role", f"Member {member} {STANDINGS[span.state]}.")
         elif before.state in ABSENT and span.state != before.state:
-            yield Sentence(span.begin, "role", f"Member {member} runs again.")
+            deed = "starts again, with only what is on its disk" if before.state == "down" else "runs again"
+            yield Sentence(span.begin, "role", f"Member {member} {deed}.")
 
 
 def of_roles(run: Run) -> Iterator[Sentence]:
@@ -77,11 +79,15 @@ def _change_of_role(details: Mapping[str, Any]) -> str:
             return f"is a follower without a leader in term {term}{reason}"
 
 
-def of_votes(messages: pd.DataFrame) -> Iterator[Sentence]:
-    votes = messages[messages["kind"].isin(BALLOTS) & messages["accepted"].notna()]
-    for vote in votes.to_dict("records"):
-        verb, ballot = "grants" if vote["accepted"] else "refuses", BALLOTS[vote["kind"]]
-        yield Sentence(vote["t_sent"], "vote", f"Member {vote['src']} {verb} member {vote['dst']} its {ballot}.")
+def of_replies(messages: pd.DataFrame) -> Iterator[Sentence]:
+    """Tells each answer to a request for a vote, and each other rejection."""
+    columns = ["t_sent", "kind", "src", "dst", "accepted"]
+    for at_ns, kind, src, dst, accepted in messages[columns].dropna().itertuples(index=False):
+        if kind in BALLOTS:
+            verb = "grants" if accepted else "refuses"
+            yield Sentence(at_ns, "reply", f"Member {src} {verb} member {dst} its {BALLOTS[kind]}.")
+        elif not accepted:
+            yield Sentence(at_ns, "reply", f"Member {src} rejects the {kind} of member {dst}.")
 
 
 def of_logs(rows: pd.DataFrame) -> Iterator[Sentence]:
@@ -100,6 +106,10 @@ def of_logs(rows: pd.DataFrame) -> Iterator[Sentence]:
             case _:
                 continue
         yield Sentence(at_ns, "log", f"Member {member} {deed}.")
+
+
+def of_violation(violation: RaftViolation) -> Sentence:
+    return Sentence(violation.at_ns, "violation", f"{violation.text[0].upper()}{violation.text[1:]}.")
 
 
 def _entries(first: int, last: int) -> str:

@@ -74,8 +74,8 @@ def tables_of(run: Run, window: ReplayWindow, violations: Sequence[RaftViolation
         ),
         "elections": _table("at term leaders", (row for row in _elections(run) if start <= row[0] <= end)),
         "violations": _table(
-            "at property members index text",
-            ((each.at_ns, each.property, each.members, each.index, each.text) for each in violations),
+            "at members index text",
+            ((each.at_ns, each.members, each.index, story.of_violation(each).text) for each in violations),
         ),
         "events": _table("at topic text", (each for each in sentences if start <= each.at_ns <= end)),
     }
@@ -83,8 +83,8 @@ def tables_of(run: Run, window: ReplayWindow, violations: Sequence[RaftViolation
 
 def _table(columns: str, rows: Iterable[Cells]) -> PageTable:
     """The first cell of each row is a time in ns."""
-    cells = [[at_ns // 1000, *rest] for at_ns, *rest in sorted(rows, key=itemgetter(0))]
-    return {"columns": columns.split(), "rows": cells}
+    cells = [[at_ns // 1000, *rest] for at_ns, *rest in rows]
+    return {"columns": columns.split(), "rows": sorted(cells, key=itemgetter(0))}
 
 
 def _changes(rows: Iterable[Cells], start: int, end: int) -> Iterator[Cells]:
@@ -145,6 +145,6 @@ def _sentences(
     for member, of_member in spans.items():
         yield from story.of_states(member, of_member)
     yield from story.of_roles(run)
-    yield from story.of_votes(sent)
+    yield from story.of_replies(sent)
     yield from story.of_logs(logs)
-    yield from (story.Sentence(each.at_ns, "violation", each.text) for each in violations)
+    yield from map(story.of_violation, violations)

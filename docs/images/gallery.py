@@ -4,6 +4,7 @@
 - `messages`: under a light load, calls are dropped, a leader is cut off, and the next leader is killed.
 - `actors`: three durable actors train a model, and the trainer is killed twice.
 - `causes`: two simulations, for the parts of the latency and for the logs.
+- `replay`: a simulated election during a partition. It needs Chromium.
 - `notebook`: a sweep of drops, a killed leader, and a durable actor.
 
 `python docs/images/gallery.py` starts a Ray of its own, takes four minutes, and draws beside this file. With the name
@@ -13,8 +14,10 @@ of a run as its argument, it draws only the pictures of that run.
 from __future__ import annotations
 
 import json
+import os
 import random
 import shutil
+import subprocess
 import sys
 import tempfile
 import threading
@@ -25,8 +28,9 @@ from contextlib import suppress
 from pathlib import Path
 
 import ray
+from PIL import Image
 
-from raft_actors import analysis, faults, kv, simulate
+from raft_actors import Durations, analysis, faults, kv, simulate
 
 CLIENTS = 4
 HERE = Path(__file__).parent
@@ -211,9 +215,37 @@ def draw_causes() -> None:
     analysis.plot_logs(sim.run, at_s=3).figure.savefig(HERE / "logs.png")
 
 
+def draw_replay() -> None:
+    with simulate(members=5, seed=1, durations=Durations(link_ms=(4, 18))) as sim:
+        ann, bob = sim.connect("ann"), sim.connect("bob")
+        for number in range(3):
+            ann.put("n", number)
+        sim.faults.kill("leader")
+        for number in range(3):
+            ann.put("n", number)
+        sim.sleep(2.5)
+        leader = sim.faults.pick("leader")
+        minority = sorted([leader, (leader + 1) % 5])
+        sim.faults.partition([*minority, "ann"], [*sorted({*range(5)} - {*minority}), "bob"])
+        ann.submit_put("n", 3, timeout_s=1)
+        bob.put("n", 4)
+        sim.sleep(1)
+        sim.faults.heal()
+        sim.sleep(1)
+    asked_s = sim.run.rpcs.query("message == 'RequestVote'")["t_sent"].max() / 1e9
+    with tempfile.TemporaryDirectory() as directory:
+        sim.run.replay(page := Path(directory, "replay.html"), at_s=asked_s + 0.009)
+        options = ["--headless", "--disable-gpu", "--disable-background-networking", "--hide-scrollbars"]
+        options += ["--window-size=1160,770", "--force-device-scale-factor=2", f"--user-data-dir={directory}"]
+        options += [f"--screenshot={HERE / 'replay.png'}"]
+        as_root = ["--no-sandbox"] if os.geteuid() == 0 else []
+        subprocess.run(["chromium", *options, *as_root, page], check=True)
+    Image.open(HERE / "replay.png").quantize(200, Image.Quantize.MAXCOVERAGE).save(HERE / "replay.png", optimize=True)
+
+
 def main() -> None:
     runs = {"faults": draw_faults, "messages": draw_messages, "actors": draw_actors, "notebook": record_for_notebook}
-    runs["causes"] = draw_causes
+    runs |= {"causes": draw_causes, "replay": draw_replay}
     ray.init(address="local", num_cpus=2, include_dashboard=False, object_store_memory=100_000_000, log_to_driver=False)
     for name in sys.argv[1:] or runs:
         runs[name]()

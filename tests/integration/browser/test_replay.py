@@ -189,7 +189,8 @@ class TestWhatItShows:
         assert page.evaluate("document.documentElement.scrollWidth") == 360
 
     def test_a_request_moves_to_its_receiver_and_the_reply_moves_back(self, show: Show) -> None:
-        page, call = show(eventful_run().replay().html), calls(eventful_run(), "message == 'RequestVote'")[0]
+        page = show(eventful_run().replay().html)
+        call = calls(eventful_run(), "message == 'RequestVote'")[0]
 
         def distance(label: str, time: int) -> float:
             """From the called member to the message."""
@@ -206,7 +207,8 @@ class TestWhatItShows:
         assert back[1] > back[0] + 50
 
     def test_a_dropped_message_dies_on_its_way(self, show: Show) -> None:
-        page, call = show(eventful_run().replay().html), calls(eventful_run(), "outcome == 'dropped' and t_arrived.isna()")[0]
+        page = show(eventful_run().replay().html)
+        call = calls(eventful_run(), "outcome == 'dropped' and t_arrived.isna()")[0]
         message = page.locator(f".message[aria-label$='from {call['src']} to {call['dst']}']")
         stages = []
         for elapsed in (1000, 7500, 15_000):  # a message takes 8 to 14 ms
@@ -234,8 +236,8 @@ class TestWhatItShows:
         for is_simulated in (True, False):
             page = show(replace(run, meta=run.meta | {"simulated": is_simulated}).replay().html)
             go_to(page, call["t_sent"] + 5000)
-            (message := page.get_by_label("RequestVote from {src} to {dst}".format(**call))).click()
-            is_solid = message.locator("rect").evaluate("box => getComputedStyle(box).strokeDasharray") == "none"
+            page.get_by_label("RequestVote from {src} to {dst}".format(**call)).click()
+            is_solid = page.locator(".trail").first.evaluate("line => getComputedStyle(line).strokeDasharray") == "none"
             assert is_solid == is_simulated != fields(page)["arrives"].endswith("(estimated)")
 
     def test_a_users_text_stays_text(self, show: Show) -> None:
@@ -332,7 +334,7 @@ class TestControls:
     def test_a_click_or_a_key_jumps_to_each_fault_election_and_violation(self, show: Show) -> None:
         page = show(with_second_leader(run := eventful_run(), at_s=2).replay().html)
         assert (now(page), page.locator(".member.accused .name").all_text_contents()) == (2e6, ["member 0", "member 1"])
-        assert page.inner_text("#violation").startswith("Violation of election safety.")
+        assert page.inner_text("#violation").startswith("Election safety is violated at 2.000 s")
         marks = {"faults": run.faults["t_start"], "elections": analysis.elections(run)["t_start"], "violations": [2e9]}
         for lane, times_ns in marks.items():
             for mark, time_ns in zip(page.locator(f".mark.{lane}").all(), times_ns, strict=True):
@@ -348,7 +350,8 @@ class TestControls:
         assert now(page) == 2e6
 
     def test_heartbeats_can_be_hidden(self, show: Show) -> None:
-        page, call = show(eventful_run().replay().html), calls(eventful_run(), "entries == 0 and outcome == 'ok'")[-1]
+        page = show(eventful_run().replay().html)
+        call = calls(eventful_run(), "entries == 0 and outcome == 'ok'")[-1]
         go_to(page, call["t_replied"])
         assert page.locator(".message.beat").count() > 0
         page.get_by_text("Heartbeats").click()
@@ -358,7 +361,8 @@ class TestControls:
         assert page.locator(".message.beat").count() > 0
 
     def test_a_click_on_a_message_or_a_member_shows_its_fields(self, show: Show) -> None:
-        page, call = show(eventful_run().replay().html), calls(eventful_run(), "entries > 0 and term == 2 and accepted")[0]
+        page = show(eventful_run().replay().html)
+        call = calls(eventful_run(), "entries > 0 and term == 2 and accepted")[0]
         time = call["t_sent"] + 4000
         go_to(page, time)
         page.get_by_label("AppendEntries from {src} to {dst}".format(**call), exact=True).click()

@@ -133,6 +133,8 @@ def test_dropped_calls_and_a_killed_leader_lose_nothing(output: str, directory: 
     assert "linearizable: one sequential order of the operations explains all results" in output
     assert f"Report: {path / 'report.html'}" in output
     assert (path / "report.html").stat().st_size > 50_000
+    assert '<a href="replay.html">' in (path / "report.html").read_text()
+    assert "is elected leader of term" in (path / "replay.html").read_text()
     run = analysis.load_run(path)
     assert run.meta["complete"]
     assert set(run.ops["op"]) == {"put_many", "get", "get_many", "put", "append"}

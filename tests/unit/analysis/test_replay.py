@@ -115,6 +115,13 @@ def test_the_story_tells_pauses_and_changes_of_members() -> None:
     assert states == ["not a member", "learner", "follower"]
 
 
+def test_the_story_tells_a_cause_before_its_effect() -> None:
+    told = [text for *_, text in data_of(eventful_run().replay())["events"]["rows"]]
+    elected = next(number for number, text in enumerate(told) if text.endswith("is elected leader of term 2."))
+    assert re.fullmatch(r"Member \d appends entry \d of term 2\.", told[elected + 1])
+    assert "Member 0 drops entries 3 to 4." in told
+
+
 def test_an_old_run_on_ray_has_only_estimated_messages_and_says_what_it_lacks(tmp_path: Path) -> None:
     data = data_of(analysis.load_run(RUN_ON_RAY).replay())
     column = data["messages"]["columns"].index("estimated")

@@ -194,6 +194,8 @@ def test_the_seeds_that_have_ended_are_shown_and_their_report_says_what_is_wrong
     report = next(tmp_path.glob("*/report.html")).read_text()
     assert "2 of the 3 runs did not end" in report
     assert "Seed 0: f1 had no effect" in report
+    assert '<a href="seed-0/replay.html">' in report
+    assert [path.parent.name for path in tmp_path.glob("*/*/replay.html")] == ["seed-0"]
 
 
 @pytest.mark.usefixtures("no_figures")
@@ -286,4 +288,5 @@ def test_chaos_counts_its_faults_and_fails_if_none_took_effect(tmp_path: Path) -
     assert list(analysis.detail(run.events, "line").dropna()) == [
         "raft-kv bench --rate 10 --chaos 8 --simulate --seed 3"
     ]
+    assert "Injected: " in (run.path / "replay.html").read_text()
     assert "no fault took effect" in bench("bench --simulate --chaos 0.001", tmp_path, exit_code=1).output
