@@ -510,7 +510,7 @@ def test_a_callback_that_keeps_a_part_of_an_attribute_fails_the_first_start(kind
     def enclose(events: Any) -> Any:
         return lambda: events
 
-    @kv.durable
+    @kv.durable(key="it")
     class Registering:
         def __init__(self, registry: list[Any]) -> None:
             self.deep = container({"a": Job(x := [0])})
@@ -584,7 +584,7 @@ async def test_a_task_thread_or_callback_that_keeps_a_replaced_object_fails_the_
         "a callback share a list": lambda self: callbacks.append(self.items.append),
     }
 
-    @kv.durable
+    @kv.durable(key="it")
     class Handing:
         def __init__(self, hand_over: Callable[[Any], Any]) -> None:
             self.jobs, self.items = asyncio.Queue[int](), list[int]()

@@ -53,7 +53,7 @@ class Case:
 
 DATA: Final = "ray.data._internal"
 TRAIN: Final = "ray.train.v2._internal"
-OF_A_BUSY_MACHINE: Final = ("without a commit", "waiting for its store")
+OF_A_BUSY_MACHINE: Final = ("without a commit",)
 """Warnings that depend on how long a call takes."""
 SCORES: Final = [(1, 0), (2, 1), (3, 4), (4, 9)]
 
