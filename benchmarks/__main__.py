@@ -33,7 +33,6 @@ from benchmarks.addons.durable.comparison import (
     goal_rows,
     measure_durable,
 )
-from benchmarks.addons.durable.rivals.comparison import COUNTER_SHAPES, counter_rows, run_counters
 from benchmarks.addons.entities.comparison import PARTS, entity_figures, factor_rows, result_rows, run_entities
 from benchmarks.against import cpu_rows, gain_rows, reached, run_against, running_sides
 from benchmarks.archiving import local_s3, run_archive, run_day
@@ -44,7 +43,7 @@ from benchmarks.coordination import run_coordination
 from benchmarks.exploring import CRASHES, EXAMPLES, run_explore
 from benchmarks.failover import run_failover
 from benchmarks.idle import run_idle
-from benchmarks.installs import INSTALLS, install_and_restart
+from benchmarks.installs import NEED_LIBRARIES, install_and_restart
 from benchmarks.intervals import run_intervals
 from benchmarks.large_runs import (
     OPERATIONS,
@@ -58,7 +57,7 @@ from benchmarks.large_runs import (
 )
 from benchmarks.lone_round import run_lone_round
 from benchmarks.micro import run_micro, run_values
-from benchmarks.publish import PUBLISHABLE, in_table_order
+from benchmarks.publish import PUBLISHABLE
 from benchmarks.recording_cost import run_observed_store, run_recording_cost
 from benchmarks.rivals.comparison import COMPARED, ONLY_OURS, own_rows, rival_rows, run_rivals
 from benchmarks.searches import BUGS
@@ -86,8 +85,8 @@ FAULTS_SHOWN: Final = 20
 @click.pass_context
 def main(context: click.Context, /, no_install: bool) -> None:
     """Measure the store on this machine."""
-    if context.invoked_subcommand in INSTALLS and not no_install:
-        install_and_restart(INSTALLS[context.invoked_subcommand], sys.argv[1:])
+    if context.invoked_subcommand in NEED_LIBRARIES and not no_install:
+        install_and_restart(sys.argv[1:])
     busy_cores()
 
 
@@ -318,7 +317,7 @@ def durable_actors(base: str | None, resume: bool, shapes: Sequence[str], **size
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
     path, began_s = RESULTS / "durable-actors.json", time.monotonic()
     run = (resume and Run.read(path)) or Run({}, f"{conditions(Size(**size))}.")
-    chosen = in_table_order(shapes or GOALS.keys() - run.results.keys())
+    chosen = [name for name in GOALS if name in (shapes or GOALS.keys() - run.results.keys())]
     with running_sides(base, SIZE.cpus) as sides, until_a_failure(_say):
         for number, name in enumerate(chosen, start=1):
             run.results[name] = measure_durable(name, sides, Size(**size))
@@ -331,17 +330,6 @@ def durable_actors(base: str | None, resume: bool, shapes: Sequence[str], **size
     _keep("durable-actors", run, chosen)
 
 
-@main.command("durable-rivals", cls=Question)
-@_turn_options(list(COUNTER_SHAPES))
-def durable_rivals(shapes: Sequence[str], **size: Any) -> None:
-    """A durable counter beside Restate, DBOS and an actor that writes to Redis, in turns; about 4 minutes."""
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the side ends, too
-    chosen = in_table_order(shapes or COUNTER_SHAPES)
-    run = run_counters(chosen, Size(**size), _say)
-    click.echo(f"\nCalls per second:\n\n{_text(counter_rows(run.results))}\n\n{run.conditions}")
-    _keep("durable-rivals", run, chosen)
-
-
 @main.command(cls=Question)
 @_base_option()
 @_turn_options(PARTS)
@@ -349,7 +337,7 @@ def durable_rivals(shapes: Sequence[str], **size: Any) -> None:
     "--sleeping", "keys", default=100_000, show_default=True, type=click.IntRange(1), help="Entities with a timer."
 )
 def entities(base: str | None, shapes: Sequence[str], **size: Any) -> None:
-    """The memory, speed, quota and start of entities, beside durable actors and Restate, in turns."""
+    """The memory, speed, quota and start of entities, beside durable actors and a plain actor, in turns."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
     chosen = [part for part in PARTS if part in (shapes or PARTS)]
     run = run_entities(base, chosen, Size(**size), _say)
@@ -427,7 +415,7 @@ def archive(keys: int, turns: int, seconds: float, base: str | None, day_only: b
 def against(base: str, shapes: Sequence[str], keys: int, **size: Any) -> None:
     """The store of the working tree against the store of the base, in turns; about 10 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
-    chosen = in_table_order(shapes or list(SHAPES))
+    chosen = [name for name in SHAPES if name in (shapes or SHAPES)]
     run = run_against(base, chosen, Size(keys=keys, **size), _say)
     click.echo(f"\n{_text(gain_rows(run.results))}")
     if rows := cpu_rows(run.results):
@@ -453,7 +441,7 @@ def many_callers(base: str, shapes: Sequence[str], **size: Any) -> None:
 def rivals(shapes: Sequence[str], turns: int, seconds: float) -> None:
     """The store beside a plain Ray actor, etcd, redis and PySyncObj, in turns; about 10 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the side ends, too
-    chosen = in_table_order(shapes or COMPARED + ONLY_OURS)
+    chosen = [name for name in SHAPES if name in (shapes or COMPARED + ONLY_OURS)]
     run = run_rivals(chosen, Size(turns=turns, seconds=seconds), _say)
     click.echo(f"\n{_text(rival_rows(run.results))}\n\n{_text(own_rows(run.results))}\n\n{run.conditions}")
     _keep("rivals", run, chosen)
@@ -492,10 +480,11 @@ def simulation(shapes: Sequence[str], **extent: Any) -> None:
 @click.option("--turns", default=5, show_default=True, type=click.IntRange(1))
 @click.option("--count", default=500, show_default=True, type=click.IntRange(1), help="Tasks of one turn and shape.")
 def serve(turns: int, count: int) -> None:
-    """Serve's task consumers on the store, beside Ray's Celery adapter on redis, in turns; about 4 minutes."""
-    from benchmarks.addons.serve_tasks import run_serve  # needs Serve and Celery
+    """How many empty tasks a second Serve's task consumers on the store enqueue and run."""
+    from benchmarks.addons.serve_tasks import run_serve  # needs Serve
 
-    run_serve(turns, count)
+    with _store() as store:
+        _report("serve", run_serve(store.group, turns, count), None)
 
 
 @main.command(cls=Question)

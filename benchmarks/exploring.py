@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from itertools import islice
@@ -16,7 +16,6 @@ from unittest import mock
 
 import raft_actors
 from benchmarks import searches
-from benchmarks.explore_tables import CORRECTED, CRASH_RUNS, cpu_s, median_runs
 from benchmarks.searches import BUGS
 from benchmarks.shapes.side import Turn
 from benchmarks.shapes.turns import Results
@@ -34,6 +33,8 @@ from tests.support.simulation.planted_bugs import Bug, Program, Sim
 from tests.support.simulation.published_bugs import PUBLISHED
 from tests.support.simulation.repeating import count_repeated
 
+CORRECTED: Final = "corrected"
+"""Beside `HERE` and `BASE`: one turn with the "runs" and the "alarms" of the corrected program."""
 NEEDS_STALLS: Final = "child of a finished parent"
 EARLY_RUNS_MAX: Final = 30
 RANDOM_RUNS: Final = 200
@@ -45,6 +46,7 @@ EXAMPLES: Final = "examples"
 CRASHES: Final = "crashes"
 """Likewise, for the bugs that one crash shows."""
 CRASH_SEEDS: Final = 20
+CRASH_RUNS: Final = 40
 EXAMPLE_RUNS: Final = 10
 """Of a search, and of its shrinking. A run of the crawler takes over a second."""
 
@@ -80,6 +82,16 @@ def run_explore(
     yield from _schedule_figures(bugs, seeds, results)
     if EXAMPLES in names:
         yield from _example_figures(seeds, say)
+
+
+def median_runs(turns: Iterable[Turn]) -> float:
+    """A search that has found nothing counts as endless."""
+    return median(turn.get("runs", math.inf) for turn in turns)
+
+
+def cpu_s(results: Results, names: Iterable[str], side: str) -> float:
+    """The sum of the bugs' mean CPU times."""
+    return sum(mean(turn["cpu_s"] for turn in results[name][side]) for name in names)
 
 
 def _corrected_turn(name: str, bug: Bug, seed: int, runs: int, say: Callable[[str], None]) -> Turn:

@@ -10,18 +10,13 @@ from __future__ import annotations
 
 import argparse
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from benchmarks import explore_tables, manual_tables, simulation
-from benchmarks.addons.capacity import tables as capacity
-from benchmarks.addons.durable.comparison import GOALS
-from benchmarks.addons.entities import comparison as entities
-from benchmarks.published import publish_run, read_runs
+from benchmarks import manual_tables
 from benchmarks.rivals.comparison import own_rows, rival_rows
 from benchmarks.rivals.figure import draw
-from benchmarks.shapes.table import SHAPES
 from benchmarks.shapes.turns import REPOSITORY, Results, Run
 from tests.support.campaigns.results import publish_campaign
 
@@ -32,8 +27,7 @@ class Part(NamedTuple):
     file: str
     rows: Callable[[Results], Sequence[Mapping[str, str]]]
     is_secondary: bool = False
-    """Whether another table already states the file's conditions. If the file has several runs, this one does too."""
-    remark: Callable[[Results], str] = lambda _: ""
+    """Whether another table already states the file's conditions."""
 
 
 PARTS: Final = {
@@ -41,18 +35,7 @@ PARTS: Final = {
     "summary": Part("rivals.json", manual_tables.headline_rows, is_secondary=True),
     "cpu": Part("rivals.json", manual_tables.cpu_rows, is_secondary=True),
     "own": Part("rivals.json", own_rows, is_secondary=True),
-    "sweep": Part("simulation.json", simulation.sweep_rows, remark=manual_tables.sweep_duration),
-    "kills": Part("simulation.json", manual_tables.kill_rows, remark=manual_tables.kills_duration),
-    "bad_networks": Part("bad-networks.json", manual_tables.network_rows),
-    "explore": Part("explore.json", explore_tables.bug_rows),
-    "explore_crashes": Part("explore.json", explore_tables.crash_rows, is_secondary=True),
-    "durable": Part("durable-actors.json", manual_tables.durable_call_rows),
-    "durable_costs": Part("durable-actors.json", manual_tables.durable_cost_rows, is_secondary=True),
-    "durable_rivals": Part("durable-rivals.json", manual_tables.durable_rival_rows),
-    "entities": Part("entities.json", manual_tables.entity_rows),
-    "capacity": Part("capacity.json", manual_tables.capacity_rows),
-    "large_restart": Part("large-restart.json", lambda results: capacity.step_rows(results["steps"])),
-    "large_replace": Part("large-replace.json", lambda results: capacity.step_rows(results["steps"])),
+    "durable": Part("durable-actors.json", manual_tables.durable_rows),
 }
 PUBLISHED: Final = REPOSITORY / "docs" / "results"
 PUBLISHABLE: Final = tuple(dict.fromkeys(part.file for part in PARTS.values()))
@@ -60,39 +43,39 @@ DOCUMENTS: Final = (REPOSITORY / "README.md", REPOSITORY / "docs" / "performance
 MARKERS: Final = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
-def in_table_order(shapes: Collection[str]) -> list[str]:
-    """Sorts the shapes as in their table, where neighbours share their store."""
-    return [name for name in (*SHAPES, *GOALS, *entities.PARTS) if name in shapes]
-
-
 def publish_benchmark(path: Path, published: Path) -> None:
-    """Copies a run to the folder `published`. Raises ValueError for a benchmark that no document shows."""
-    if path.name not in PUBLISHABLE or (run := Run.read(path)) is None:
+    """Replaces the whole run in the folder `published`, so that no table mixes two machines or releases.
+
+    Raises ValueError for a benchmark that no document shows.
+    """
+    if path.name not in PUBLISHABLE:
         raise ValueError(f"no document shows {path.name}: give {' or '.join(PUBLISHABLE)}")
-    publish_run(run, published / path.name)
+    _run_in(path).write(published / path.name)
 
 
 def write_documents() -> None:
     """Brings the documents and the picture up to date."""
     for document in DOCUMENTS:
         document.write_text(filled(document.read_text(), PUBLISHED))
-    if runs := read_runs(PUBLISHED / "rivals.json"):
-        draw({shape: sides for run in runs for shape, sides in run.results.items()}, PUBLISHED / "rivals.png")
+    draw(_run_in(PUBLISHED / "rivals.json").results, PUBLISHED / "rivals.png")
 
 
 def filled(text: str, folder: Path) -> str:
     """The document with its parts as the runs in `folder` give them."""
-    return MARKERS.sub(lambda found: f"{found[1]}\n{_tables(PARTS[found[2]], folder)}\n\n{found[3]}", text)
+    return MARKERS.sub(lambda found: f"{found[1]}\n{_table(PARTS[found[2]], folder)}\n\n{found[3]}", text)
 
 
-def _tables(part: Part, folder: Path) -> str:
-    """One table for each run that has some of the part's rows, so that no figure stands above another's conditions."""
-    runs, paragraphs = read_runs(folder / part.file), []
-    for run in runs:
-        if rows := part.rows(run.results):
-            conditions = "" if part.is_secondary and len(runs) == 1 else run.conditions
-            paragraphs += [markdown(rows), f"{conditions} {part.remark(run.results)}".strip()]
-    return "\n\n".join(filter(None, paragraphs)) or "No run is published."
+def _table(part: Part, folder: Path) -> str:
+    run = _run_in(folder / part.file)
+    if not (rows := part.rows(run.results)):
+        return "The published run has not measured this."
+    return markdown(rows) if part.is_secondary else f"{markdown(rows)}\n\n{run.conditions}"
+
+
+def _run_in(path: Path) -> Run:
+    if (run := Run.read(path)) is None:
+        raise ValueError(f"{path} is missing")
+    return run
 
 
 def markdown(rows: Sequence[Mapping[str, str]]) -> str:

@@ -26,7 +26,6 @@ import psutil
 import ray
 
 from benchmarks.addons.durable.actors import SubjectActors
-from benchmarks.addons.durable.rivals.counters import Counters
 from benchmarks.addons.durable.table import DurableShape
 from benchmarks.shapes import listing
 from benchmarks.shapes.callers import KEYS, Caller, first_contact, key_of
@@ -95,16 +94,6 @@ class Side:
             self._change_store("near", keys=0)
             self._work = SubjectActors("near")
         self._work.prepare(shape)
-
-    def start_counters(self) -> list[str]:
-        """Starts durable counters and their rivals. Returns the rivals' versions."""
-        self._change_store("near", keys=0)
-        self._work = Counters("near", self._directory, self._rivals)
-        return self._work.versions
-
-    def prepare_counters(self, shape: DurableShape) -> None:
-        """Like `prepare`, after `start_counters`."""
-        self._work.shape = shape
 
     def prepare_workload(self, start: Callable[[str], Any]) -> None:
         """Like `prepare`. `start` gets the store's name, and returns a `Workload` that has a `close` too."""

@@ -54,10 +54,14 @@ class Shape:
         load = self.work
         assert isinstance(load, Load)
         what = "`put` of 100 kB" if load.value_bytes > 100 else OPERATIONS[load.operation]
-        where = "5 ms between members" if self.store == "slow" else self.store
+        where = "on the leader's node"
+        if self.store == "far":
+            where = "on other nodes" if load.processes > 1 else "on another node"
+        elif self.store == "slow":
+            where = "with 5 ms between members"
         if load.coroutines:
-            return f"{load.coroutines:,} coroutines, {where}: {what}{' of one key' * load.is_one_key}"
-        return f"{load.processes} process{'es' if load.processes > 1 else ''}, {where}: {what}"
+            return f"{load.coroutines:,} coroutines {where}: {what}{' of one key' * load.is_one_key}"
+        return f"{load.processes} process{'es' if load.processes > 1 else ''} {where}: {what}"
 
 
 OPERATIONS: Final = {

@@ -1,4 +1,4 @@
-"""Makes the tables of the capacity benchmarks, for the terminal and for docs/performance.md."""
+"""Makes the tables of the capacity benchmarks."""
 
 from __future__ import annotations
 

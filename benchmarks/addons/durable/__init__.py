@@ -4,5 +4,4 @@
 - actors.py: runs in each side's process (benchmarks/shapes/side.py), and measures one turn.
 - comparison.py: runs in the command's process, alternates the turns, and makes the tables.
 - lists.py: compares `kv.List` with plain containers, without Ray.
-- rivals/: the comparison with Restate, DBOS and an actor that writes to Redis.
 """

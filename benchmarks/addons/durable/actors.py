@@ -16,6 +16,7 @@ import ray
 
 from benchmarks.addons.durable.subjects import Checkpoints
 from benchmarks.addons.durable.table import (
+    ENTITY,
     ONE_MEMBER,
     ONE_MEMBER_STORE,
     SENT_AT_ONCE,
@@ -51,7 +52,7 @@ class SubjectActors:
         self._plain: Any = None
         self._restarts = 0
         self._state = ExitStack()
-        """Deletes the durable actor's state."""
+        """Ends the durable actor and deletes its state, or stops the entity's host."""
 
     def prepare(self, shape: DurableShape) -> None:
         """Ends the actors that the shape cannot use, because idle actors take CPU time too."""
@@ -92,7 +93,11 @@ class SubjectActors:
         return self._plain
 
     def _durable_actor(self, shape: DurableShape) -> Any:
-        if self._durable is None:
+        if self._durable is None and shape.settings == ENTITY:
+            collection = kv.entities(_durable_class(shape.subject, store=self._store), KEY, hosts=1)
+            self._state.callback(collection.stop)
+            self._durable = collection["only"]
+        elif self._durable is None:
             self._first_commit_s(shape)
         return self._durable
 
@@ -106,6 +111,7 @@ class SubjectActors:
             store = self._state.enter_context(kv.connect(self._store, timeout_s=60))
             self._state.callback(kv.delete_durable, store, KEY)
         self._start_durable(shape)
+        self._state.callback(lambda: ray.kill(self._durable))  # a restart may have replaced the first actor
         began_s = time.monotonic()
         ray.get(self._durable.fill.remote(kv.Table))
         return time.monotonic() - began_s
@@ -129,10 +135,8 @@ class SubjectActors:
         ray.get(self._durable.get.remote())
 
     def _end_durable(self) -> None:
-        if self._durable is not None:
-            ray.kill(self._durable)
-            self._durable = None
-            self._state.close()
+        self._state.close()
+        self._durable = None
 
 
 def _bytes_per_call(shape: DurableShape) -> float:

@@ -53,11 +53,13 @@ def _not_durable(shape: DurableShape, here: SideProcess, share: float, size: Siz
     return {label: Contender(here, label, each) for label, each in shares.items()}
 
 
-def call_rows(results: Results, shapes: Iterable[str] = DURABLE_SHAPES) -> list[dict[str, str]]:
+def call_rows(
+    results: Results, shapes: Iterable[str] = DURABLE_SHAPES, candidates: Sequence[str] = CANDIDATES
+) -> list[dict[str, str]]:
     """One row for each of these shapes that counts calls: the calls per second of each candidate."""
     return [
         {"state and call": DURABLE_SHAPES[name].title, "settings": DURABLE_SHAPES[name].settings}
-        | {label: short(rate(results[name][label])) if label in results[name] else "-" for label in CANDIDATES}
+        | {label: short(rate(results[name][label])) if label in results[name] else "-" for label in candidates}
         for name in shapes
         if name in results and DURABLE_SHAPES[name].counts_calls
     ]

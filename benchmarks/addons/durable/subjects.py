@@ -38,6 +38,13 @@ class Counter:
         return os.getpid()
 
 
+class EntityCounter(Counter):
+    """An entity's constructor gets its id. The plain actor that it is compared with has none."""
+
+    def __init__(self, _: str = "") -> None:
+        super().__init__()
+
+
 class Checkpoints:
     """What a user writes instead of the decorator: the actor pickles itself to a synced file on its own node."""
 

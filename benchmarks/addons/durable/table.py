@@ -20,10 +20,10 @@ SETTINGS: Final[dict[str, dict[str, object]]] = {
     "linearizable": {"consistency": "linearizable"},
     "write-behind": {"write_behind_s": WRITE_BEHIND_S},
     "`members=1`": {"store": ONE_MEMBER_STORE},
-    "`members=1`, `max_concurrency=64`": {"store": ONE_MEMBER_STORE, "max_concurrency": 64},
+    "as an entity": {},
 }
 """By their label in a table. `max_concurrency` is an option of Ray, and the others are arguments of `kv.durable`."""
-DEFAULT, OVERLAPPING, LINEARIZABLE, WRITE_BEHIND, ONE_MEMBER, ONE_MEMBER_OVERLAPPING = SETTINGS
+DEFAULT, OVERLAPPING, LINEARIZABLE, WRITE_BEHIND, ONE_MEMBER, ENTITY = SETTINGS
 SENT_AT_ONCE: Final = 200
 
 Work: TypeAlias = int | Literal["at once", "restart", "first commit", "bytes"]
@@ -98,6 +98,7 @@ DURABLE_SHAPES: Final = {
     "behind-8": _write_behind("counter, 8 callers", _COUNTER, 8),
     "behind-dict": _write_behind("dict of 100,000: change one value", subjects.DictValue),
     "behind-array": _write_behind("array of 10 MB: change one cell", subjects.ArrayCell),
+    "entity": DurableShape("counter", subjects.EntityCounter, 1, ENTITY),
     "async-64": DurableShape("async counter, 64 callers", subjects.AsyncCounter, 64),
     "tasks-200": DurableShape(
         f"counter beside 5,000 lists, {_AT_ONCE}", subjects.CounterWithTasks, "at once", OVERLAPPING

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
 from functools import partial
 from itertools import groupby
 from statistics import median
@@ -41,7 +39,6 @@ from benchmarks.against import reached, running_sides
 from benchmarks.shapes.side import Turn
 from benchmarks.shapes.table import NO_WORSE, gain
 from benchmarks.shapes.turns import (
-    REPOSITORY,
     Contender,
     Results,
     Run,
@@ -50,13 +47,11 @@ from benchmarks.shapes.turns import (
     alternate,
     call_each,
     conditions,
-    running_side,
     until_a_failure,
 )
 from tests.support.checkouts import BASE, HERE
 from tests.support.measuring.figures import Figure, median_ratio, short
 
-RESTATE: Final = "Restate"
 _ON_BOTH_SIDES: Final[dict[str, Callable[[str], object]]] = {
     "put": Puts,
     "actor": ActorCalls,
@@ -74,9 +69,8 @@ _ON_BOTH_SIDES: Final[dict[str, Callable[[str], object]]] = {
     "results-quota": Quotas,
 }
 """The parts that the base runs too, if there is a base."""
-PARTS: Final = ("sizes", "activation", "frame", "starts", *_ON_BOTH_SIDES, "restate")
+PARTS: Final = ("sizes", "activation", "frame", "starts", *_ON_BOTH_SIDES, "one-host")
 _QUOTA_FUNCTIONS: Final = {"calls-quota": "calls_quota_bytes", "results-quota": "results_quota_bytes"}
-RESTATE_SIDE: Final = ("unshare", "--map-root-user", "--net", sys.executable, "-m", f"{__package__}.restate_side")
 LONG_TURN: Final = 2.0
 """A turn's first and last calls have few others in flight, so a turn of `Calls` lasts this many times as long."""
 WARM_UP_S: Final = 0.5
@@ -98,9 +92,7 @@ class _Ratio(NamedTuple):
 _RATIOS: Final = (
     _Ratio("memory", "sizes", "memory_bytes", (ACTOR, ENTITY), at_least=700),
     _Ratio("quota", "sizes", "quota_bytes", (ENTITY, ACTOR)),
-    _Ratio("calls a second with one host", "restate", "per_s", (HERE, RESTATE), at_least=1.1),
-    _Ratio("calls a second with one host", "restate", "per_s", (HERE, PLAIN)),
-    _Ratio("calls a second beside Restate", "restate", "per_s", (PLAIN, RESTATE)),
+    _Ratio("calls a second with one host", "one-host", "per_s", (HERE, PLAIN)),
     _Ratio("CPU time of a call", "activation", "cpu_ms", (INACTIVE, LIVE), at_most=4),
     _Ratio("wall time of a call", "activation", "wall_ms", (INACTIVE, LIVE), at_most=4),
     _Ratio("CPU time to read an entity", "frame", "cpu_ms", (EACH, FRAME), at_least=10),
@@ -147,20 +139,17 @@ def run_entities(base: str | None, parts: Sequence[str], size: Size, say: Callab
     with until_a_failure(say):
         # The compared parts get a new side `HERE` too, so that both stores have the same history.
         for is_compared, group in groupby(parts, lambda part: part in _ON_BOTH_SIDES):
-            with running_sides(base if is_compared else None, size.cpus) as sides, ExitStack() as stack:
+            with running_sides(base if is_compared else None, size.cpus) as sides:
                 if BASE in sides:
                     facts.append(f"the base is {sides[BASE].name}")
                 for part in group:
-                    if part == "restate":
-                        sides[RESTATE] = stack.enter_context(running_side(RESTATE, REPOSITORY, size.cpus, RESTATE_SIDE))
-                        facts.append(sides[RESTATE].call("versions"))
                     results[part] = _measure(part, sides, size)
                     say(f"{len(results)} of {len(parts)}: {part}")
     return Run(results, "; ".join(facts) + ".")
 
 
 def _measure(part: str, sides: Mapping[str, SideProcess], size: Size) -> dict[str, list[Turn]]:
-    """`sides` has `HERE`, and also `BASE` or `RESTATE` if the part is compared with that side."""
+    """`sides` has `HERE`, and also `BASE` if the part is compared with that side."""
     here = sides[HERE]
     if part == "starts":
         here.call("prepare_workload", partial(Starts, count=size.keys))
@@ -180,7 +169,7 @@ def _measure(part: str, sides: Mapping[str, SideProcess], size: Size) -> dict[st
             return alternate(contenders, min(size.turns, IDLE_TURNS_MAX), 0)
         if part == "herd":  # each turn starts new hosts, so nothing could be warmed up
             return alternate(contenders, size.turns, 0)
-    elif part == "restate":
+    elif part == "one-host":
         here.call("prepare_workload", CallsBesideAnEmptyActor)
         contenders[PLAIN] = Contender(here, PLAIN, LONG_TURN)
     elif part == "frame":
@@ -195,17 +184,11 @@ def _measure(part: str, sides: Mapping[str, SideProcess], size: Size) -> dict[st
 
 
 def result_rows(results: Results) -> list[dict[str, str]]:
-    """Returns table rows: each metric's median in the working tree, and the throughput of a host and of Restate."""
-    rows = [(each.title, each.part, HERE, each.measure) for each in _MEASURES]
-    rows += [
-        ("calls a second with one host", "restate", HERE, "per_s"),
-        ("calls a second of Restate, under the same load", "restate", RESTATE, "per_s"),
-        ("calls a second of an empty async actor, under the same load", "restate", PLAIN, "per_s"),
-    ]
+    """Returns table rows: each metric's median in the working tree."""
     return [
-        {"measure": title, "result": short(median(turn[measure] for turn in results[part][contender]))}
-        for title, part, contender, measure in rows
-        if part in results
+        {"measure": each.title, "result": short(median(turn[each.measure] for turn in results[each.part][HERE]))}
+        for each in _MEASURES
+        if each.part in results
     ]
 
 

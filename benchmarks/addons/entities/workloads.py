@@ -258,7 +258,7 @@ class CallsBesideAnEmptyActor(Calls):
     """`PLAIN` is an async Ray actor that does nothing. A host cannot take more calls than that actor."""
 
     def __init__(self, store: str) -> None:
-        super().__init__(store, "restate", hosts=1)
+        super().__init__(store, "one-host", hosts=1)
         self._actor: Any = ray.remote(num_cpus=0)(_EmptyActor).remote()
 
     def turn(self, candidate: str, seconds: float) -> Turn:
