@@ -40,7 +40,7 @@ class LockScope(LeaseToken):
         self.lock: Final = held.leases.calls.store_key, held.name
         self.owner_id: Final = id(ender)
         """Of what must end the block: the frame with its `with` statement, or its exit stack."""
-        self.until_end: Final = [] if self.is_block else [self]
+        self.until_end: Final[list[LockScope]] = [] if self.is_block else [self]
         """What a context keeps of an `acquire`. So a dropped permit still fences, and a released one is freed."""
         self.generators = running_generators()
         self._writes = held.writes
