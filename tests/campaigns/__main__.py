@@ -97,6 +97,10 @@ CAMPAIGNS: Final = {
         "Time a new member on a narrow or lossy link (needs root, iproute2, nftables).",
         "tests.campaigns.netns snapshots",
     ),
+    "netns-firewall": Entry(
+        "Call a store through a firewall, with Ray's token and TLS (needs root, iproute2, nftables, openssl).",
+        "tests.campaigns.netns firewall",
+    ),
     "netns-head": Entry(
         "Kill, freeze and disconnect Ray's head node (needs root, iproute2, nftables).", "tests.campaigns.netns head"
     ),

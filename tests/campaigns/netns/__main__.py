@@ -9,6 +9,7 @@ from typing import Final
 import pandas as pd
 
 from tests.campaigns.chaos.command import add_options, play
+from tests.campaigns.netns.firewall import behind_firewall
 from tests.campaigns.netns.head import LOSSES, lose_head
 from tests.campaigns.netns.kinds import KINDS
 from tests.campaigns.netns.network import missing
@@ -27,7 +28,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.campaigns.netns", description=(__doc__ or "").splitlines()[0]
     )
-    parser.add_argument("what", choices=("chaos", "reconnect", "head", "snapshots"))
+    parser.add_argument("what", choices=("chaos", "reconnect", "head", "snapshots", "firewall"))
     parser.add_argument("--loss", choices=LOSSES, action="append", help="for `head`: only this way of losing it")
     add_options(parser, MINUTES)
     parsed = parser.parse_args()
@@ -43,6 +44,10 @@ def main() -> int:
             deadline_s=HEAD_DEADLINE_S,
             options=Options.of(parsed),
         )
+    if parsed.what == "firewall":
+        violations = behind_firewall()
+        print("\n".join(violations) or "Nothing was found.")
+        return int(bool(violations))
     if parsed.what == "reconnect":
         _print_reconnects(pd.DataFrame(on_hosts("tests.campaigns.netns.reconnect", RECONNECT_S, parsed.seed)["rows"]))
         return 0

@@ -16,7 +16,7 @@ import subprocess
 import time
 import uuid
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
@@ -104,6 +104,17 @@ class Network:
             yield
         finally:
             _run(*tc, "del", *port)
+
+    def close_ports(self, host: int, *, but: Sequence[str]) -> None:
+        """Drops all new TCP connections from other hosts, except to these ports or ranges, such as "10002-10999"."""
+        is_new = ("iifname", "eth0", "tcp", "flags", "&", "(syn|ack)", "==", "syn")
+        self._nft(
+            host, "add", "rule", *TABLE, "arriving", *is_new, "tcp", "dport", "!=", f"{{ {', '.join(but)} }}", "drop"
+        )
+
+    def block_port(self, host: int, port: int) -> None:
+        """Drops all packets from other hosts to this port, also those of open connections."""
+        self._nft(host, "add", "rule", *TABLE, "arriving", "iifname", "eth0", "tcp", "dport", str(port), "drop")
 
     def lost_packets(self, src: int, dst: int) -> int:
         """Returns the number of packets that were dropped since this link was cut."""

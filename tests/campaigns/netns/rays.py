@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
@@ -36,8 +36,11 @@ several hosts.
 class Rays:
     """Each node is labelled with a rack, the first one is the head. A context manager: all end with it."""
 
-    def __init__(self, network: Network, directory: Path, settings: Mapping[str, str] | None = None) -> None:
-        """`settings`: further environment variables of every node."""
+    def __init__(
+        self, network: Network, directory: Path, settings: Mapping[str, str] | None = None, options: Sequence[str] = ()
+    ) -> None:
+        """`settings`: further environment variables of every node. `options`: further options of `ray start`."""
+        self._options = options
         self._settings = settings or {}
         self._network = network
         self._directory = directory
@@ -93,6 +96,7 @@ class Rays:
             f"--object-store-memory={STORE_BYTES}",
             "--disable-usage-stats",
             f"--labels=rack={RACKS[host]}",
+            *self._options,
             "--block",
         ]
         environment = {
