@@ -20,7 +20,7 @@ import click
 import ray
 from ray.exceptions import RayError
 
-from benchmarks import bad_networks, crowds, features
+from benchmarks import bad_networks, connections, crowds, features
 from benchmarks import simulation as simulated
 from benchmarks.addons.capacity import tables as capacity_tables
 from benchmarks.addons.capacity.comparison import run_capacity
@@ -108,12 +108,12 @@ def _sessions_option(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _turn_options(
-    shapes: Sequence[str], turns: int = SIZE.turns
+    shapes: Sequence[str], turns: int = SIZE.turns, seconds: float = SIZE.seconds
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     options = (
         click.option("--shape", "shapes", multiple=True, type=click.Choice(shapes), help="Only this one; repeatable."),
         click.option("--turns", default=turns, show_default=True, type=click.IntRange(1)),
-        click.option("--seconds", default=SIZE.seconds, show_default=True, type=click.FloatRange(0.1), help="A turn."),
+        click.option("--seconds", default=seconds, show_default=True, type=click.FloatRange(0.1), help="A turn."),
     )
     return lambda command: reduce(lambda decorated, option: option(decorated), reversed(options), command)
 
@@ -434,6 +434,18 @@ def many_callers(base: str, shapes: Sequence[str], **size: Any) -> None:
     run = crowds.run_crowds(base, chosen, Size(**size), _say)
     click.echo(f"\n{_text(crowds.target_rows(run.results))}\n\nRates are operations a second. {run.conditions}")
     _keep("crowds", run, chosen)
+
+
+@main.command("connections", cls=Question)
+@_base_option(default="HEAD~1")
+@_turn_options(list(connections.ROWS), turns=15, seconds=0.5)
+def routes(base: str, shapes: Sequence[str], **size: Any) -> None:
+    """Far and near callers of the working tree against those of the base and of etcd, in turns; about 11 minutes."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
+    chosen = [name for name in connections.ROWS if name in (shapes or connections.ROWS)]
+    run = connections.run_connections(base, chosen, Size(**size), _say)
+    click.echo(f"\n{_text(connections.target_rows(run.results))}\n\nRates are operations a second. {run.conditions}")
+    _keep("connections", run, chosen)
 
 
 @main.command(cls=Question)

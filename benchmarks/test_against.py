@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 import pytest
 
-from benchmarks import against
+from benchmarks import against, connections
 from benchmarks.addons.durable.actors import DURABLE
 from benchmarks.addons.durable.comparison import base_rows, byte_rows, goal_rows
 from benchmarks.addons.durable.table import NOT_SAVED
@@ -25,6 +25,13 @@ def test_a_slow_turn_slows_both_and_changes_no_ratio() -> None:
     controls = {"base control": turns(5, 50, 10), "here control": turns(5, 50, 20)}
     (row,) = against.gain_rows({"far-16-put": measured | controls})
     assert list(row.values()) == ["far-16-put", "per_s", "20", "30", "3.00", "1.00 to 3.00", "1.00", "0.9", "must"]
+
+
+def test_a_route_is_compared_with_the_base_and_with_etcd_if_that_was_measured() -> None:
+    base, here, etcd = ([{"per_s": rate, "cpu_us": 1.0}] for rate in (100.0, 130.0, 65.0))
+    results = {"far-put": {"base": base, "here": here, "etcd": etcd}, "far-get": {"base": base, "here": here}}
+    rows = [(row["times the base"], row["reached"], row["times etcd"]) for row in connections.target_rows(results)]
+    assert rows == [("1.30", "must", "2.00"), ("1.30", "MISSED", "-")]
 
 
 @pytest.mark.parametrize(("here_ms", "reached"), [(4, "must"), (11, "must"), (12, "MISSED")])

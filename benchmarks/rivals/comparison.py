@@ -42,7 +42,7 @@ MEASURES: Final = {
 }
 """The measures that the tables show, with their labels."""
 RIVALS_SHARE: Final = 0.4
-"""The others' turns are shorter: far callers that pause for five seconds leave their relay."""
+"""The others' turns are shorter, which keeps a run within ten minutes."""
 
 
 def run_rivals(shapes: Sequence[str], size: Size, say: Callable[[str], object]) -> Run:

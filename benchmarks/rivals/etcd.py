@@ -19,7 +19,7 @@ import aetcd
 import grpc
 
 from benchmarks.rivals.interface import START_TIMEOUT_S, program_version, servers
-from benchmarks.shapes.candidates import TIMEOUT_S, AsyncCall, Call, by_put_and_get
+from benchmarks.shapes.candidates import TIMEOUT_S, AsyncCall, Call, as_task, by_put_and_get
 from benchmarks.shapes.table import Operation
 from tests.support.bucket_servers import free_ports
 
@@ -34,12 +34,18 @@ class Etcd:
     port: int
 
     def blocking(self, operation: Operation) -> Call:
+        if operation == "task":
+            return as_task(self._put_once)
         stub = aetcd.rpc.KVStub(grpc.insecure_channel(f"127.0.0.1:{self.port}"))
         return by_put_and_get(
             operation,
             lambda key, value: stub.Put(aetcd.rpc.PutRequest(key=key.encode(), value=value.encode()), TIMEOUT_S),
             lambda key, _: stub.Range(aetcd.rpc.RangeRequest(key=key.encode()), TIMEOUT_S),
         )
+
+    def _put_once(self, key: str, value: str) -> None:
+        with grpc.insecure_channel(f"127.0.0.1:{self.port}") as channel:
+            aetcd.rpc.KVStub(channel).Put(aetcd.rpc.PutRequest(key=key.encode(), value=value.encode()), TIMEOUT_S)
 
     @asynccontextmanager
     async def awaited_put(self) -> AsyncIterator[AsyncCall]:

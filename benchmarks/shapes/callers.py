@@ -57,6 +57,13 @@ class Caller:
         time.sleep(max(0.0, from_s - time.monotonic()))
         return self._run(until_s), time.monotonic()
 
+    def close_clients(self) -> None:
+        """Make the next turn connect to the store anew."""
+        from raft_actors.client import shared_client  # not before: a first contact measures this import
+
+        self._blocking.clear()
+        shared_client.close_all()
+
     def end_turn(self) -> None:
         """Close what the coroutines used."""
         self._loop.run_until_complete(self._turn.aclose())

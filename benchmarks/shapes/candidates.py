@@ -30,6 +30,16 @@ class Candidate(Protocol):
         """Connect for one turn, for puts on the running event loop."""
 
 
+def as_task(call: Call) -> Call:
+    """Returns a function that makes the call in a Ray task, and waits for it."""
+
+    @ray.remote(num_cpus=0)
+    def task(key: str, value: str) -> None:
+        call(key, value)
+
+    return lambda key, value: ray.get(task.remote(key, value))
+
+
 def by_put_and_get(operation: Operation, put: Call, get: Call) -> Call:
     """The operation of a candidate that has only these two. A lock and its release are two writes at best."""
     if operation == "lock":
@@ -44,6 +54,8 @@ class Store:
     name: str
 
     def blocking(self, operation: Operation) -> Call:
+        if operation == "task":
+            return as_task(self._put_once)
         store = self._connect()
 
         def lock(key: str, value: str) -> None:
@@ -71,6 +83,10 @@ class Store:
     @asynccontextmanager
     async def awaited_put(self) -> AsyncIterator[AsyncCall]:
         yield self._connect().aio.put
+
+    def _put_once(self, key: str, value: str) -> None:
+        with self._connect() as store:
+            store.put(key, value)
 
     def _connect(self) -> Any:
         from raft_actors import kv  # not before: a first contact measures this import

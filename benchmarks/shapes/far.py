@@ -1,7 +1,7 @@
 """Makes the store named `far` behave as if it were on another machine. Loaded as `sitecustomize` by each process.
 
 Nodes on one machine share the names of Unix sockets, so a second Ray node is not far. Here a server binds another name
-than the one that it hands out, and a connection to it is rejected, as on another machine. All other sockets work.
+than the one that it hands out, and a connection to it is rejected, as on another machine. Its TCP port still works.
 """
 
 from __future__ import annotations

@@ -50,6 +50,8 @@ LEAD_S: Final = 0.05
 POLL_S: Final = 0.1
 FIRST_S, SETTLING_S, LATER_S = 3.0, 6.0, 3.0
 """The three parts of a turn that measures the callers' start."""
+RELAY_TITLE: Final = "ray::Relay"
+"""The process of an actor that release 4.0, as a base, starts for busy far callers."""
 START_TIMEOUT_S: Final = 300.0
 FILL_KEYS: Final = 5000
 """Keys in one `put_many`."""
@@ -129,6 +131,8 @@ class Side:
                 return self._restart()
             case Load(is_start=True):
                 return self._callers_start()
+            case Load(reconnects=True):
+                return self._first_seconds()
         if self._work.operation in ("get", "lease get") and candidate not in self._filled:
             self._filled.add(candidate)
             put = self._candidates[candidate].blocking("put")
@@ -204,7 +208,7 @@ class Side:
         return turn | {"calls_per_put": (self._submit_count() - submit_count) / len(latencies_s) or 1}
 
     def _callers_start(self) -> Turn:
-        """The callers have connected, and have made no call. A new store has no relay."""
+        """The callers have connected, and have made no call."""
         self._keep_callers(0)
         self._change_store(self._name or "far", KEYS)
         self._keep_callers(self._work.processes)
@@ -213,6 +217,19 @@ class Side:
         wait_until_calm()
         first, _, later = (self._load(store, seconds)["per_s"] for seconds in (FIRST_S, SETTLING_S, LATER_S))
         return {"first_per_s": first, "later_per_s": later, "start_share": first / later}
+
+    def _first_seconds(self) -> Turn:
+        """Like the first part of `_callers_start`, without the half minute that new processes and a new store take."""
+        ray.get([each.close_clients.remote() for each in self._callers])
+        for process in psutil.Process().children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                if process.name().startswith(RELAY_TITLE):
+                    process.kill()
+        ray.get([each.begin_turn.remote(self._candidates[STORE], self._work) for each in self._callers])
+        wait_until_calm()
+        turn = self._load(self._candidates[STORE], FIRST_S)
+        wait_until_calm()
+        return turn
 
     def _submit_count(self) -> int:
         """How many calls with writes the store's servers have answered."""

@@ -5,10 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
-Operation: TypeAlias = Literal["put", "get", "lease get", "lock", "mixed", "transact", "queue"]
+Operation: TypeAlias = Literal["put", "get", "lease get", "lock", "mixed", "transact", "queue", "task"]
+"""A "task" is a Ray task in a used worker. It connects, puts once, and closes its client."""
 Event: TypeAlias = Literal["first contact", "idle", "failover", "start", "restart", "listing", "help"]
 StoreName: TypeAlias = Literal["near", "far", "slow", "lossy", "quiet", "large", "states"]
-"""A shape's store. No caller reaches a server of `far` by its socket (far.py). Messages between the members of `slow`
+"""A shape's store. A server of `far` has no Unix socket for callers (far.py). Messages between the members of `slow`
 take 5 ms, and `lossy` loses 5 % of its appends and of their replies. `quiet` gets no lease reads, `large` is filled
 first, and `states`, with one member, holds durable actors."""
 
@@ -38,6 +39,8 @@ class Load:
     """How long a blocking caller thinks after each call."""
     is_start: bool = False
     """Whether each turn has a new store and new callers, and compares their first seconds with their later ones."""
+    reconnects: bool = False
+    """Whether each turn measures the first seconds of new clients, in the same processes and with the same store."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,7 +33,7 @@ END_TIMEOUT_S: Final = 5.0
 LINES_SHOWN: Final = 15
 WARM_UP_S: Final = 0.5
 RELAY_WARM_UP_S: Final = 6.0
-"""Long enough for many far callers to get their relay."""
+"""Long enough for many far callers of release 4.0, as a base, to get their relay actor."""
 
 Results: TypeAlias = dict[str, dict[str, list[Turn]]]
 """The turns of each shape, by contender."""
