@@ -5,32 +5,22 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Coroutine, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from raft_actors.core.types import MemberId
 from raft_actors.protocol.frames import IpcKind
 from raft_actors.sockets.client_listener import ClientListener, Method, Reply
-from raft_actors.sockets.connections import LinkEnded, NotSent
+from raft_actors.sockets.connections import NotSent
 from raft_actors.sockets.handshakes import ServerAddress
-from raft_actors.sockets.server_link import CONNECT_AFTER_CALLS, ServerLink
+from raft_actors.sockets.server_link import ServerLink
 from tests.support.client.interrupts import LONG_S
 from tests.support.client.world import FakeGroup, FakeServers
 from tests.support.peer.running import wait_for
 
 
-def connecting_link(address: ServerAddress) -> ServerLink:
-    """Returns a link that has had the calls after which it connects to a port."""
-    link = ServerLink(address)
-    for _ in range(CONNECT_AFTER_CALLS if link.local is None else 0):
-        with suppress(LinkEnded):
-            link.call(IpcKind.PING, b"")
-    return link
-
-
 def open_link(address: ServerAddress) -> ServerLink:
-    link = connecting_link(address)
+    link = ServerLink(address)
     wait_for(lambda: link.is_open)
     return link
 

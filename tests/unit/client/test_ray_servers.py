@@ -5,6 +5,7 @@ Ray, its actor handles and the sockets (`Link`) are fakes. The lookup thread is 
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future
@@ -26,6 +27,7 @@ from raft_actors.protocol.frames import IpcKind
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.recorder import NullRecorder
 from raft_actors.sockets.connections import NotSent
+from raft_actors.sockets.handshakes import PortAddress, Secret
 from raft_actors.sockets.server_link import StillOpen
 from tests.support.client.interrupts import query
 from tests.support.client.links import Link, address_named
@@ -117,7 +119,7 @@ def names(servers: RayServers) -> list[str]:
 def refresh_address(servers: RayServers, of: Any) -> None:
     """Asks the server for its socket address, which normally happens once a minute."""
     count = len(of.handle.client_address.calls)
-    of.ask_at_s = 0.0
+    of._ask_from_s = 0.0
     servers.request_refresh()
     wait_for(lambda: len(of.handle.client_address.calls) > count)
 
@@ -327,6 +329,19 @@ class TestSockets:
         refresh_address(servers, near)
         wait_for(near.link.ended.done)
         assert len(Link.made) == 1
+
+    def test_a_port_is_asked_for_and_used_only_by_a_client_that_keeps_calling(self, ray: FakeRay) -> None:
+        """Only a process's first client has to find out that the server is far."""
+        handle, port = ray.actors[NAME], PortAddress("other", 1, Secret())
+        handle.client_address.answer = address_named("far")._replace(node_id="other", host="other", port=port)
+        with closing(RayServers("g", CallRecords("me", NullRecorder()))) as first:
+            wait_for(lambda: server(first).is_far)
+        with closing(RayServers("g", CallRecords("me", NullRecorder()))) as second:
+            found = server(second)
+            for _ in range(ray_servers.CONNECT_AFTER_CALLS):
+                assert (len(handle.client_address.calls), found.ask_at_s, Link.made) == (1, math.inf, [])
+                assert second.begin(FIRST, "submit", b"", lambda _: None)
+            wait_for(lambda: found.link)
 
     def test_a_server_without_a_socket_is_asked_again_soon(self, ray: FakeRay, servers: RayServers) -> None:
         """Its port opens a second after its start."""

@@ -30,15 +30,8 @@ from raft_actors.sockets import client_listener, connections, server_link
 from raft_actors.sockets.client_listener import CALLS_MAX, ClientListener
 from raft_actors.sockets.connections import LinkEnded, NotSent, connect_locally
 from raft_actors.sockets.handshakes import SECRET_BYTES, LocalAddress, ServerAddress
-from raft_actors.sockets.server_link import (
-    CONNECT_AFTER_CALLS,
-    NoAnswer,
-    ServerLink,
-    StillOpen,
-    call_once,
-    is_link_thread,
-)
-from tests.support.client.sockets import Server, connecting_link, open_link, ready_for_exchanges
+from raft_actors.sockets.server_link import NoAnswer, ServerLink, StillOpen, call_once, is_link_thread
+from tests.support.client.sockets import Server, open_link, ready_for_exchanges
 from tests.support.peer.running import wait_for
 
 LONG_S = 30.0
@@ -191,21 +184,10 @@ class TestConnecting:
         ):
             assert link.local is None
 
-    def test_a_link_to_a_port_connects_only_after_a_few_calls(self, server: Server) -> None:
-        with mock.patch.object(server_link, "connect_to_port") as connect_to_port:
-            link = ServerLink(server.far_address)
-            for _ in range(CONNECT_AFTER_CALLS - 1):
-                with pytest.raises(LinkEnded):
-                    link.call(IpcKind.SUBMIT, b"")
-            wait_for(link._early_calls.empty)
-            link.close()
-            link.ended.result(LONG_S)
-        assert not connect_to_port.called
-
     def test_no_caller_waits_for_a_port_that_does_not_answer(self, server: Server) -> None:
         with mock.patch.object(server_link, "CONNECT_S", 10 * LONG_S), socket.create_server(("127.0.0.1", 0)) as silent:
             port = server.address.port._replace(number=silent.getsockname()[1])
-            link = connecting_link(server.far_address._replace(port=port))
+            link = ServerLink(server.far_address._replace(port=port))
             with silent.accept()[0]:
                 with pytest.raises(LinkEnded, match="nothing was sent"):
                     link.call(IpcKind.SUBMIT, b"")
@@ -286,13 +268,13 @@ class TestListener:
         link.call(IpcKind.SUBMIT, b"").result(LONG_S)
         with mock.patch.object(client_listener, "CONNECTIONS_MAX", 1):
             for address in (server.address, server.far_address):
-                connecting_link(address).ended.result(LONG_S)
+                ServerLink(address).ended.result(LONG_S)
             assert link.call(IpcKind.SUBMIT, b"ab").result(LONG_S) == b"ba"
 
     def test_connections_leave_half_of_the_descriptors_to_ray(self, server: Server, link: ServerLink) -> None:
         link.call(IpcKind.SUBMIT, b"").result(LONG_S)
         with mock.patch.object(resource, "getrlimit", return_value=(2, 2)):
-            connecting_link(server.far_address).ended.result(LONG_S)
+            ServerLink(server.far_address).ended.result(LONG_S)
 
     def test_a_call_creates_no_asyncio_task(
         self, server: Server, link: ServerLink, monkeypatch: pytest.MonkeyPatch

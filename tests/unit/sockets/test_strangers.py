@@ -22,7 +22,7 @@ from raft_actors.sockets.client_listener import HANDSHAKE_BYTES_MAX, ClientListe
 from raft_actors.sockets.connections import NotSent, connect_to_port
 from raft_actors.sockets.handshakes import LocalAddress, Secret, ServerAddress
 from raft_actors.sockets.server_link import ServerLink, call_once
-from tests.support.client.sockets import Server, connecting_link, open_link
+from tests.support.client.sockets import Server, open_link
 from tests.support.peer.running import LONG_S, wait_for
 
 CALL = encode_frame(IpcKind.SUBMIT, 1, bytes(100))
@@ -57,7 +57,7 @@ class TestAClientWithoutTheSecret:
             address._replace(local=None, port=address.port._replace(key=wrong)),
             address._replace(local=address.local._replace(caller_password=wrong)),
         ):
-            connecting_link(each).ended.result(LONG_S)
+            ServerLink(each).ended.result(LONG_S)
         assert not server.listener._connections
 
     @pytest.mark.parametrize("route", ["unix", "port"])
