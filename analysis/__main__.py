@@ -21,7 +21,7 @@ from raft_actors import analysis
 from raft_actors._version import __version__
 from raft_actors.analysis import wording
 from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB
-from raft_actors.analysis.exit_codes import NO, OF_JUDGEMENT, Question, Questions, preserve_exit_code
+from raft_actors.analysis.exit_codes import OF_JUDGEMENT, Question, Questions, preserve_exit_code
 from raft_actors.analysis.replay import REPLAY
 from raft_actors.analysis.terminal import echo, escaping_errors, printable, progress_bar
 from raft_actors.common import checks
@@ -29,6 +29,7 @@ from raft_actors.common.checks import TIME_LIMIT
 from raft_actors.common.command_line import LocalPath, Seconds
 from raft_actors.errors import ConfigError, RunError
 from raft_actors.recording.files import replacing
+from raft_actors.recording.schema import PARTS_SINCE_FORMAT
 
 if TYPE_CHECKING:  # pandas is optional: without it, a command must still be able to say that it is missing
     import pandas as pd
@@ -257,13 +258,17 @@ def check_command(
     time could have returned all the results that the clients saw. The second verdict is on the members' leaders and
     logs, by Figure 3 of the Raft paper.
 
-    Exit code: 1 if either check finds a violation; 2 after an error, such as a missing run; otherwise 0 if the run is
-    linearizable, and 3 if that could not be decided, for example within --time-budget and --memory-budget.
+    Exit code: 0 if both checks pass; 1 if either finds a violation; 2 after an error, such as a missing run; 3 if a
+    check could not decide, for example within --time-budget and --memory-budget. A run of release 2.3 or earlier has no
+    logs, so it needs only to be linearizable.
     """
     loaded, verdict = _load_and_check(run, time_budget, memory_budget)
     _note_simulation(loaded)
     of_raft = analysis.check_raft(loaded)
-    code = NO if of_raft.violations else OF_JUDGEMENT[verdict.judgement.value]
+    code = OF_JUDGEMENT[verdict.judgement.value]
+    has_logs = loaded.meta["format"] >= PARTS_SINCE_FORMAT
+    if of_raft.violations or (has_logs and not code):
+        code = OF_JUDGEMENT[of_raft.judgement.value]
     with preserve_exit_code(code):
         click.echo(_render_verdict(output, verdict, of_raft))
         _note_stopped_members(output, loaded)

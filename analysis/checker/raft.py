@@ -2,8 +2,8 @@
 
 A run can lack any row: a member on Ray loses its last rows when it is killed, and the size limit deletes the oldest.
 So nothing is concluded from the absence of a row. A violation is a row, or a pair of rows, that no correct cluster
-writes, whatever happened in between. For that, each row of `logs` names its cluster and the term that its member leads,
-and a new leader lists its log (peer/log_rows.py). Terms and indexes order these facts, and the members' clocks do not.
+writes, whatever happened in between. For that, each row of `logs` names its cluster, its member's term and whether it
+leads, and a new leader lists its log (peer/log_rows.py). Terms and indexes order these facts, and clocks do not.
 
 Two entries are the same if their indexes and terms are. The fifth property of the figure, Log Matching, says so, and a
 run cannot check it, because it does not hold the entries' contents.
@@ -11,8 +11,10 @@ run cannot check it, because it does not hold the entries' contents.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
+from itertools import islice
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -115,7 +117,7 @@ def check_raft(run: Run) -> RaftVerdict:
     is_in_order = not (gaps or clock_bound(run, "logs"))  # the correction of a clock can reorder a member's rows
     rows = _log_rows(run)
     elected = _elected(run, rows)
-    found = _search(rows, elected, is_in_order=is_in_order)
+    found = _search(rows, elected, is_inferred=_is_older(run), is_in_order=is_in_order)
 
     violations, doubts = [], {}
     restart_ns = _first_restart_ns(run, has_gaps=bool(gaps))
@@ -162,7 +164,9 @@ class _Rows(NamedTuple):
     first: Any
     last: Any
     term: Any
+    current_term: Any
     leader_term: Any
+    """`current_term` if the member leads, and otherwise `NONE`."""
     committed: Any
     """The last of the row's entries that its member knew to be committed; `NONE` if it says nothing about that."""
     is_listing: Any
@@ -182,7 +186,7 @@ class _Leadership(NamedTuple):
 
 
 def _is_older(run: Run) -> bool:
-    """Whether the rows of `logs` lack the columns `leader_term` and `cluster`."""
+    """Whether the rows of `logs` lack the columns `current_term`, `is_leader` and `cluster`."""
     return bool(run.meta.get("format", RUN_FORMAT) < MESSAGES_SINCE_FORMAT)
 
 
@@ -193,26 +197,40 @@ def _log_rows(run: Run) -> _Rows:
         return logs[name].to_numpy("int64", na_value=NONE)
 
     at_ns, member, first, last = map(numbers, ("t_change", "member", "first_index", "last_index"))
-    term, leader_term, is_listing = numbers("term"), numbers("leader_term"), rows_with(logs, "kind", "listed")
+    term, is_listing = numbers("term"), rows_with(logs, "kind", "listed")
     committed = np.where(rows_with(logs, "kind", "committed"), last, NONE)
-    # A listing and its rows of the kind "held" have the same time.
-    listings, held = np.flatnonzero(is_listing), np.flatnonzero(rows_with(logs, "kind", "held"))
-    moments = zip(member[listings].tolist(), at_ns[listings].tolist(), strict=True)
-    commit_indexes = dict(zip(moments, numbers("commit_index")[listings].tolist(), strict=True))
-    held_at = zip(member[held].tolist(), at_ns[held].tolist(), strict=True)
-    committed[held] = np.minimum(last[held], [commit_indexes.get(moment, NONE) for moment in held_at])
+    # Rows of the kind "held" follow their listing, and have its time. One step can list the log twice.
+    commit_index = numbers("commit_index")
+    listed: dict[tuple[int, int], int] = {}
+    for row in np.flatnonzero(rows_with(logs, "kind", "listed", "held")):
+        if is_listing[row]:
+            listed[member[row], at_ns[row]] = commit_index[row]
+        else:
+            committed[row] = min(last[row], listed.get((member[row], at_ns[row]), NONE))
     committed[(committed < first) | (term == NONE)] = NONE
     if _is_older(run):
-        leader_term = _inferred_leader_terms(member, term, numbers("decided_by") != NONE)
-    is_appended, is_truncated = rows_with(logs, "kind", "appended"), rows_with(logs, "kind", "truncated")
-    cluster = pd.factorize(logs["cluster"])[0]
+        current_term = leader_term = _inferred_leader_terms(member, term, numbers("decided_by") != NONE)
+    else:
+        current_term = numbers("current_term")
+        leader_term = np.where(logs["is_leader"].to_numpy(bool, na_value=False), current_term, NONE)
     return _Rows(
-        at_ns, cluster, member, first, last, term, leader_term, committed, is_listing, is_appended, is_truncated
+        at_ns=at_ns,
+        cluster=pd.factorize(logs["cluster"])[0],
+        member=member,
+        first=first,
+        last=last,
+        term=term,
+        current_term=current_term,
+        leader_term=leader_term,
+        committed=committed,
+        is_listing=is_listing,
+        is_appended=rows_with(logs, "kind", "appended"),
+        is_truncated=rows_with(logs, "kind", "truncated"),
     )
 
 
 def _inferred_leader_terms(members: Any, terms: Any, is_decided: Any) -> Any:
-    """Returns the column `leader_term` for a run of format 15 to 17, as far as its rows prove it.
+    """Returns the term that each row's member leads in a run of format 15 to 17, as far as the rows prove it.
 
     Only a leader's commit has `decided_by`, and it ends with an entry of the leader's term, which is the highest in
     the member's rows so far. The member has led from its first row with that term until its last such commit.
@@ -263,17 +281,20 @@ def _leadership(office: _Rows) -> _Leadership:
 # -- the properties ----------------------------------------------------------------------------------------------------
 
 
-def _search(rows: _Rows, elected: list[_Leadership], *, is_in_order: bool) -> list[tuple[RaftViolation, bool]]:
+def _search(
+    rows: _Rows, elected: list[_Leadership], *, is_inferred: bool, is_in_order: bool
+) -> list[tuple[RaftViolation, bool]]:
     """Returns the violations by time, each with whether only `events` show it."""
     found = []
     for cluster in np.unique(rows.cluster) if len(rows.cluster) else [NONE]:
         history = rows.where(rows.cluster == cluster)
         offices = list(_offices(history))
-        in_logs = [_leadership(office) for office in offices]
+        in_logs = [] if is_inferred else [_leadership(office) for office in offices]
         proven_terms = {each.term for each in _second_leaders(in_logs)}
         found += [(each, each.term not in proven_terms) for each in _second_leaders([*in_logs, *elected])]
         dropped = (each for office in offices for each in _dropped_entries(office, is_in_order=is_in_order))
-        found += [(each, False) for each in (*dropped, *_incomplete_leaders(offices), *_different_commits(history))]
+        incomplete = islice(_incomplete_leaders(history, offices), VIOLATIONS_MAX)  # each takes a pass over the commits
+        found += [(each, False) for each in (*dropped, *incomplete, *_different_commits(history))]
     return sorted(found, key=lambda pair: pair[0].at_ns)
 
 
@@ -311,49 +332,54 @@ def _dropped_entries(office: _Rows, *, is_in_order: bool) -> Iterator[RaftViolat
         yield _violation(APPEND_ONLY, what, int(office.at_ns[row]), member, term=term, index=index)
 
 
-class _Commit(NamedTuple):
-    """An entry, and the leader that knew it to be committed."""
-
-    log_index: int
-    entry_term: int
-    at_ns: int
-    leader: _Leadership
-
-
-def _incomplete_leaders(offices: list[_Rows]) -> Iterator[RaftViolation]:
+def _incomplete_leaders(rows: _Rows, offices: list[_Rows]) -> Iterator[RaftViolation]:
     """ "If a log entry is committed in a given term, then that entry will be present in the logs of the leaders for all
     higher-numbered terms" (Raft Figure 3).
 
     The committer's term counts, and neither the entry's term nor the time: with delayed votes, a correct leader of term
     2 can take office after term 3 has committed. By Log Matching, a log with the highest such entry has them all.
     """
-    of_earlier_terms = highest = None
-    term = NONE
+    commits = rows.where((rows.committed != NONE) & (rows.current_term != NONE))
+    by_term = commits.where(np.argsort(commits.current_term, kind="stable"))
+    highest = _highest_so_far(by_term.committed)
     for office in offices:
         leader = _leadership(office)
-        if leader.term > term:
-            term, of_earlier_terms = leader.term, highest
-        if of_earlier_terms is not None:
-            yield from _lacks(office, of_earlier_terms)
-        row = office.committed.argmax()
-        if office.committed[row] > (0 if highest is None else highest.log_index):
-            highest = _Commit(int(office.committed[row]), int(office.term[row]), int(office.at_ns[row]), leader)
-
-
-def _lacks(office: _Rows, commit: _Commit) -> Iterator[RaftViolation]:
-    """Yields a violation if a row shows that the leader lacks the entry. An entry in its snapshot has no row."""
-    leader, index = _leadership(office), commit.log_index
-    ends_before = office.is_listing & (office.last < index)
-    has_another = (office.term != NONE) & (office.term != commit.entry_term) & (office.last >= index)
-    # After the leader's first own entry, its log has none of an earlier term.
-    is_lacking = ends_before | ((office.first <= index) & (has_another | (office.term == leader.term)))
-    for row in np.flatnonzero(is_lacking)[:1]:
+        count = by_term.current_term.searchsorted(leader.term)
+        if not count or not _shows_lack(office, by_term.where(highest[count - 1])).any():
+            continue
+        commit = _first_lacked(office, commits.where(commits.current_term < leader.term))
+        member, index = int(commit.member), int(commit.committed)
         what = (
-            f"member {leader.member} led term {leader.term} without the entry of term {commit.entry_term} at index "
-            f"{index:,}, which member {commit.leader.member} committed in term {commit.leader.term}"
+            f"member {leader.member} led term {leader.term} without the entry of term {commit.term} at index "
+            f"{index:,}, which member {member} committed in term {commit.current_term}"
         )
-        at_ns = max(int(office.at_ns[row]), commit.at_ns)
-        yield _violation(COMPLETENESS, what, at_ns, leader.member, commit.leader.member, term=leader.term, index=index)
+        at_ns = int(max(office.at_ns[_shows_lack(office, commit).argmax()], commit.at_ns))
+        yield _violation(COMPLETENESS, what, at_ns, leader.member, member, term=leader.term, index=index)
+
+
+def _first_lacked(office: _Rows, commits: _Rows) -> _Rows:
+    """Returns the earliest of these commits that the leader lacks. It lacks one with the highest index."""
+    rising = np.unique(_highest_so_far(commits.committed))
+    position = bisect_left(rising, True, key=lambda row: bool(_shows_lack(office, commits.where(row)).any()))
+    if position < len(rising):
+        return commits.where(rising[position])
+    # Members have committed different entries at the highest index.
+    rivals = (commits.where(row) for row in np.flatnonzero(commits.committed == commits.committed.max()))
+    return next(each for each in rivals if _shows_lack(office, each).any())
+
+
+def _shows_lack(office: _Rows, commit: _Rows) -> Any:
+    """Marks the rows that show that the leader lacks the last entry of one commit. Its snapshot has no such row."""
+    ends_before = office.is_listing & (office.last < commit.committed)
+    has_another = (office.term != NONE) & (office.term != commit.term) & (office.last >= commit.committed)
+    is_own = office.term == office.leader_term  # no entry of an earlier term follows
+    return ends_before | ((office.first <= commit.committed) & (has_another | is_own))
+
+
+def _highest_so_far(values: Any) -> Any:
+    """Returns, for each position, the first position of the highest value up to there."""
+    is_higher = np.diff(np.maximum.accumulate(values), prepend=NONE) > 0
+    return np.maximum.accumulate(np.where(is_higher, np.arange(len(values)), 0))
 
 
 def _different_commits(rows: _Rows) -> Iterator[RaftViolation]:
@@ -365,9 +391,9 @@ def _different_commits(rows: _Rows) -> Iterator[RaftViolation]:
     """
     commits = rows.where(rows.committed != NONE)
     commits = commits.where(np.argsort(commits.first, kind="stable"))
-    reached = np.maximum.accumulate(commits.committed)
-    furthest = np.maximum.accumulate(np.where(np.diff(reached, prepend=NONE) > 0, np.arange(len(reached)), 0))[:-1]
-    disagree = np.flatnonzero((commits.first[1:] <= reached[:-1]) & (commits.term[1:] != commits.term[furthest]))
+    furthest = _highest_so_far(commits.committed)[:-1]
+    overlaps = commits.first[1:] <= commits.committed[furthest]
+    disagree = np.flatnonzero(overlaps & (commits.term[1:] != commits.term[furthest]))
     ones, others = furthest[disagree], disagree + 1
     seen = set()
     for pair in np.argsort(np.maximum(commits.at_ns[ones], commits.at_ns[others]), kind="stable"):
@@ -390,9 +416,9 @@ def _unchecked(run: Run, rows: _Rows, elected: list[_Leadership]) -> dict[str, s
     """Returns, for each property that the run has no rows for, the reason."""
     is_led, is_committed = rows.leader_term != NONE, rows.committed != NONE
     needs = {
-        ELECTION_SAFETY: (bool(elected) or is_led.any(), "a leader"),
+        ELECTION_SAFETY: (bool(elected) or (is_led.any() and not _is_older(run)), "a leader"),
         APPEND_ONLY: (is_led.any(), "a leader's log"),
-        COMPLETENESS: ((is_led & is_committed).any(), "a leader's commit"),
+        COMPLETENESS: (is_led.any() and is_committed.any(), "a leader's log, or none of a commit"),
         STATE_MACHINE_SAFETY: (is_committed.any(), "a commit"),
     }
     reasons = {

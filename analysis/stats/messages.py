@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 import pandas as pd
@@ -106,7 +107,7 @@ class _Reader:
         self._has_times = self._is_simulated and run.meta.get("format", RUN_FORMAT) >= MESSAGES_SINCE_FORMAT
         self._end_ns = end_ns(run)
         self._ways_ns, self._usual_way_ns = _ways_ns(run.rpcs)
-        self._deaths_ns = _deaths_ns(run)
+        self._states = _states(run)
         self._learned_ns: dict[tuple[int | None, object, object], int] = {}
         """By member, term and leader: when the member first knew of them. The leader None stands for the term alone."""
         for at_ns, member, details in events_of(run, "role"):
@@ -157,7 +158,8 @@ class _Reader:
             end = max(sent, self._end_ns) if outcome == "open" else sent + self._way_ns(rpc)
             return _Trip(sent, end, outcome, False), None
         if replied is None:
-            return _Trip(sent, arrived, "unavailable" if outcome == "unavailable" else "delivered", False), None
+            has_failed = outcome == "unavailable" or (outcome == "open" and self._is_down(rpc["dst"], arrived))
+            return _Trip(sent, arrived, "unavailable" if has_failed else "delivered", False), None
         request = _Trip(sent, arrived, "delivered", False)
         if outcome in ANSWERED:
             return request, _Trip(replied, max(replied, sent + _latency_ns(rpc)), "delivered", False)
@@ -193,9 +195,14 @@ class _Reader:
 
     def _next_death_ns(self, rpc: Mapping[Any, Any]) -> int | None:
         """Returns when the process that made the call is known to have ended."""
-        deaths_ns = self._deaths_ns.get(rpc["src"], [])
-        position = bisect_right(deaths_ns, rpc["t_sent"])
-        return deaths_ns[position] if position < len(deaths_ns) else None
+        states = self._states.get(rpc["src"], [])
+        position = bisect_right(states, rpc["t_sent"], key=itemgetter(0))
+        return states[position][0] if position < len(states) else None
+
+    def _is_down(self, member: int, at_ns: int) -> bool:
+        states = self._states.get(member, [])
+        position = bisect_right(states, at_ns, key=itemgetter(0))
+        return position > 0 and not states[position - 1][1]
 
 
 def _known(fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -216,12 +223,13 @@ def _ways_ns(rpcs: pd.DataFrame) -> tuple[dict[Any, int], int]:
     return {link: round(5e5 * ms) for link, ms in by_link.items()}, round(5e5 * heartbeats["latency_ms"].median())
 
 
-def _deaths_ns(run: Run) -> dict[int | None, list[int]]:
-    """Returns, by member, the sorted times at which its peer was killed, or at which a new state shows its end."""
+def _states(run: Run) -> dict[int | None, list[tuple[int, bool]]]:
+    """Returns, by member and in order, each time at which its peer was killed or changed its state, and whether it
+    runs from then on."""
     kills = run.faults[run.faults["kind"].isin(KILLS) & hits_peer(run.faults)]
-    deaths = [*zip(kills["t_start"].tolist(), kills["target"].tolist(), strict=True)]
-    deaths += [(at_ns, member) for at_ns, member, _ in events_of(run, "state")]
-    by_member: dict[int | None, list[int]] = {}
-    for at_ns, member in sorted(deaths, key=lambda death: death[0]):
-        by_member.setdefault(member, []).append(at_ns)
+    changes = [(at_ns, member, False) for at_ns, member in zip(kills["t_start"], kills["target"], strict=True)]
+    changes += [(at_ns, member, of.get("state") == "running") for at_ns, member, of in events_of(run, "state")]
+    by_member: dict[int | None, list[tuple[int, bool]]] = {}
+    for at_ns, member, is_running in sorted(changes, key=itemgetter(0)):
+        by_member.setdefault(member, []).append((at_ns, is_running))
     return by_member

@@ -46,7 +46,7 @@ def require_analysis() -> None:
 
 def show_results(common: Common, experiment: Experiment, recorded: Recorded) -> int:
     """Prints the results of one run, and writes its report. Returns the exit code: 1 after Ctrl-C, else that of
-    `raft-analysis check`. If a fault had no effect, raises `ClickException` after the results."""
+    the linearizability check. If a fault had no effect, raises `ClickException` after the results."""
     with step("analysing the recorded run"):
         analysis.close_run(recorded.path)
         run = analysis.load_run(recorded.path)

@@ -8,7 +8,7 @@ Changes alone do not say what a log holds: a recording may begin late or lose it
 unsynced entries. So a member also *lists* its log, at its start and then periodically.
 
 `analysis.check_raft` must be able to judge each row without its neighbours, which may be lost. So a row names its
-cluster and the term that its member leads, and a new leader lists its log.
+cluster, its member's term and whether it leads, and a new leader lists its log.
 """
 
 from __future__ import annotations
@@ -117,7 +117,8 @@ class LogRecords:
             "kind": kind,
             "first_index": first,
             "last_index": last,
-            "leader_term": None if state.leading is None else state.current_term,
+            "current_term": state.current_term,
+            "is_leader": state.leading is not None,
             "cluster": self._cluster,
             **columns,
         }

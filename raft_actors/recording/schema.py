@@ -58,7 +58,7 @@ PARTS_SINCE_FORMAT: Final = 15
 """The first format with the frame `logs`, and with the columns of `ops` that `analysis.explain` needs."""
 SPANS_SINCE_FORMAT: Final = 17
 MESSAGES_SINCE_FORMAT: Final = 18
-"""The first format with the fields of the members' messages, and with the column `leader_term` of `logs`."""
+"""The first format with the fields of the members' messages, and with a member's term and cluster in `logs`."""
 ABANDONED: Final = ("ClientClosed", "OperationError")
 """The `error` of an operation whose client was closed, and of one that was cancelled before it was sent."""
 SETUP_CLIENT: Final = "bench-setup"
@@ -405,7 +405,8 @@ LOGS: Final = FrameSchema(
         _count("call_us", "if that is a follower, how long the leader's call to it took", "µs"),
         _count("synced_index", "of a listed log, the last entry that is on disk"),
         _count("commit_index", "of a listed log, the last entry that is known to be committed"),
-        _for_messages("leader_term", "the term that the member leads after the change; null if it does not lead"),
+        _for_messages("current_term", "the member's term after the change"),
+        _flag("is_leader", "whether it leads that term after the change", since_format=MESSAGES_SINCE_FORMAT),
         Column(
             "cluster",
             "the first 8 hexadecimal digits of the cluster's id, which a restore or a recovery changes",

@@ -20,6 +20,7 @@ from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.campaigns.chaos import verdict
 from tests.campaigns.chaos.driver import FAREWELL, KEYS, WINDOW_S, keys_since
 from tests.campaigns.chaos.verdict import PAGE_KEYS, check_final_state, check_history
+from tests.support.analysis.runs import leaders_commit
 from tests.support.client.world import FakeGroup, FakeServers
 
 MEMBERS = 3
@@ -62,13 +63,20 @@ def store(monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
 
 
 def run_checks(
-    store: Store, runs: Path, lost: Callable[[list[str]], object], *, is_cut_off: bool = False
+    store: Store,
+    runs: Path,
+    lost: Callable[[list[str]], object],
+    *,
+    is_cut_off: bool = False,
+    leaders: tuple[int, ...] = (0,),
 ) -> tuple[list[str], list[str]]:
     """Writes every key, calls `lost`, and returns the findings of the state check and of the history check.
 
-    With `is_cut_off`, the record lacks the client's last rows.
+    With `is_cut_off`, the record lacks the client's last rows. The `leaders` all lead term 1.
     """
     with RunWriter(runs / "run", RunFacts(cluster_size=MEMBERS)) as writer:
+        for member in leaders:
+            writer.record("logs", leaders_commit(member))
         recorded = kv.Client("test", label=CLIENT, make_client=lambda: GroupClient("test", store), record=writer)
         keys = keys_since(store.began_s)
         assert len(keys) > WINDOWS * KEYS > PAGE_KEYS
@@ -89,6 +97,11 @@ def test_the_history_check_detects_keys_that_all_members_lost(store: Store, tmp_
     problems, judgement = run_checks(store, tmp_path, lambda keys: [store.unseen.delete(key) for key in keys[:KEYS]])
     assert problems == []
     assert "its calls have no order" in judgement[0]
+
+
+def test_two_leaders_of_a_term_are_noticed(store: Store, tmp_path: Path) -> None:
+    _, (judgement,) = run_checks(store, tmp_path, lambda keys: None, leaders=(0, 2))
+    assert "members 0 and 2 led term 1" in judgement
 
 
 def test_the_state_check_detects_a_key_that_one_member_lost(store: Store, tmp_path: Path) -> None:

@@ -1,4 +1,5 @@
-"""The final checks of a chaos segment: all members have the same state, and the recorded history is linearizable."""
+"""The final checks of a chaos segment: all members have the same state, and the recorded run is linearizable and has
+Raft's safety properties."""
 
 from __future__ import annotations
 
@@ -10,7 +11,7 @@ from typing import Any, Final
 import ray
 
 from raft_actors import kv
-from raft_actors.analysis import check_run, load_run
+from raft_actors.analysis import check_raft, check_run, load_run
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.network.names import NAMESPACE, recorder_name
 from raft_actors.recording.recorder import RunClock
@@ -86,6 +87,8 @@ def check_history(runs: Path, clients: Sequence[str], seconds: float, failures: 
     if verdict.judgement is not Judgement.OK:
         why = [*verdict.reasons, *failures, verdict.failing_rows().to_string()]
         found.append((f"the history is {verdict.judgement.value}", "\n".join(why)))
+    if not (safety := check_raft(run)):
+        found.append((f"Raft's safety is {safety.judgement.value}", "\n".join(safety.reasons)))
     theirs = run.ops[run.ops["client"].isin(clients)]
     if cut_off := set(clients) - set(theirs.loc[theirs["key"] == FAREWELL, "client"]):
         found.append(("last rows are missing", f"of {sorted(cut_off)}: what they were told in the end nobody judged"))
@@ -98,5 +101,6 @@ def check_history(runs: Path, clients: Sequence[str], seconds: float, failures: 
         "longest_gap_s": round(float(answered["t_return"].sort_values().diff().max()) / 1e9, 1),
         "calls_judged": verdict.call_count,
         "verdict": verdict.judgement.value,
+        "raft": safety.judgement.value,
         "keys_judged_alone": len(verdict.judged_alone),
     }

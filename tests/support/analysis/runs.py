@@ -67,6 +67,12 @@ def event(at_s: float, member: int, kind: str, **details: object) -> dict[str, A
     return {"time": round(at_s * S), "member": member, "kind": kind, "details": details}
 
 
+def leaders_commit(member: int = 0) -> dict[str, Any]:
+    """Returns a row of `logs` that is enough for `check_raft` to pass a run."""
+    entry = {"first_index": 1, "last_index": 1, "term": 1}
+    return {"time": 0, "member": member, "kind": "committed", "current_term": 1, "is_leader": True, **entry}
+
+
 def legend_of(axes: Axes) -> list[str]:
     legend = axes.get_legend()
     assert legend is not None

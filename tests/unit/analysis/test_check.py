@@ -27,7 +27,7 @@ from raft_actors.common import clock
 from raft_actors.recording.fingerprints import Fingerprint
 from raft_actors.recording.schema import OPS, Row
 from raft_actors.recording.writer import RunFacts, RunWriter
-from tests.support.analysis.runs import run_of
+from tests.support.analysis.runs import leaders_commit, run_of
 
 A, B = (str(Fingerprint.of("str", body)) for body in (b"a", b"b"))
 
@@ -65,6 +65,7 @@ def recorded(path: Path, rows: Sequence[Row], faults: Sequence[Row] = (), began:
             writer.record("ops", dict(row))
         for fault in faults:
             writer.record("faults", dict(fault))
+        writer.record("logs", leaders_commit())
     return path
 
 

@@ -354,5 +354,5 @@ def test_each_verdict_counts_what_it_does_not_cover(tmp_path: Path, has_put: boo
         "1 commit, 1 stale get."
     )
     result = CliRunner().invoke(main, ["check", str(sim.run.path)])
-    assert (result.exit_code, result.stdout.splitlines()[-1]) == (exit_code, sentence)
+    assert (result.exit_code, sentence in result.stdout.splitlines()) == (exit_code, True)
     assert sentence in [each.text for each in was_anything_lost(sim.run, analysis.check_run(sim.run))]

@@ -17,6 +17,7 @@ from raft_actors.recording.columns import lines_of
 from raft_actors.recording.fingerprints import Fingerprint
 from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunWriter
+from tests.support.analysis.runs import leaders_commit
 
 pytestmark = pytest.mark.long
 
@@ -39,12 +40,17 @@ def recorded(path: Path, arrivals: Iterable[tuple[int, str, Row]]) -> analysis.R
 
 
 def cut_between(
-    path: Path, deleted: list[Row], kept: list[Row], context: Iterable[tuple[str, Row]] = ()
+    path: Path,
+    deleted: list[Row],
+    kept: list[Row],
+    context: Iterable[tuple[str, Row]] = (),
+    later: Iterable[tuple[str, Row]] = (),
 ) -> analysis.Run:
-    """The rows of `deleted` arrive at `CUT`, and are then pushed out by one large row."""
+    """The rows of `deleted` arrive at `CUT`, and are then pushed out by one large row. `later` arrives with `kept`."""
     filler = {"method": "m" * (BYTES_MAX * 7 // 8 - 100), "src": "c", "dst": "0", "t_sent": 0, "outcome": "ok"}
     early = [*context, *(("ops", row) for row in deleted), ("rpcs", filler)]
-    return recorded(path, [*((CUT, *each) for each in early), *((9999, "ops", row) for row in kept)])
+    late = [*(("ops", row) for row in kept), *later]
+    return recorded(path, [*((CUT, *each) for each in early), *((9999, *each) for each in late)])
 
 
 PUT = op("put", 0, version=1, value=A)
@@ -84,7 +90,7 @@ def test_the_run_says_what_is_missing_also_as_parquet(tmp_path: Path) -> None:
         *(("faults", {"fault_id": f"at {at}", "kind": "kill", "t_start": at}) for at in (5, 1999)),
         *(("events", {"time": at, "member": 0, "kind": "leader", "details": {"term": at}}) for at in (6, 1999)),
     ]
-    cut_between(tmp_path, [PUT, UNKNOWN_PUT], [SEES_A, SEES_B], context)
+    cut_between(tmp_path, [PUT, UNKNOWN_PUT], [SEES_A, SEES_B], context, [("logs", leaders_commit())])
     assert analysis.close_run(tmp_path)
     assert not list(tmp_path.glob("*.jsonl"))
     run = analysis.load_run(tmp_path)
