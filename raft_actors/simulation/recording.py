@@ -33,6 +33,7 @@ from raft_actors.errors import RunError
 from raft_actors.peer.status import PeerState, status_of_engine
 from raft_actors.recording.calls import UNRECORDED, CallRecord, CallRecords
 from raft_actors.recording.fingerprints import Fingerprinter
+from raft_actors.recording.member_calls import MemberCallRecords
 from raft_actors.recording.member_rows import SAMPLE_INTERVAL_S, Samples, event_rows
 from raft_actors.recording.recorder import Recorder, RowBuffer
 from raft_actors.recording.schema import Row
@@ -80,7 +81,7 @@ class SimulationRecorder(Observer):
         self._fingerprinter = Fingerprinter.repeatable()
         self._buffer = RowBuffer(sys.maxsize)
         self._samples = Samples()
-        self._member_calls: dict[int, CallRecords] = {}
+        self._member_calls: dict[int, MemberCallRecords] = {}
         self.clients: dict[str, None] = {}
         """The labels of the clients, in their order. The first write of a start is no client's, and has no row."""
         self.on_client_call: Callable[[str, str, bytes], object] = lambda label, method, data: None
@@ -150,7 +151,7 @@ class SimulationRecorder(Observer):
         if isinstance(src, str):
             return UNRECORDED
         if src not in self._member_calls:
-            self._member_calls[src] = CallRecords(src, self, self._world.config.rpc_deadline_ms)
+            self._member_calls[src] = MemberCallRecords(src, self, self._world.config.rpc_deadline_ms)
         return self._member_calls[src].begin_to_peer(dst, method, data)
 
     def _sample(self) -> None:

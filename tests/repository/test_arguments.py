@@ -26,7 +26,7 @@ from tests.support.public_calls import PublicCall, public_calls
 NOT_CALLED_BY_USERS = re.compile(
     # The constructors of results and handles, which the library creates.
     r"(Archive(Owner|Point|Report)|Change|Durable(Message|State)|Entry|FaultEffect|HeldCall|Holding|Member(Row|Status)"
-    r"|RayNode|Replay|Run|RunVerdict|Simulation|SnapshotMeta|Verdict"
+    r"|RaftVerdict|RaftViolation|RayNode|Replay|Run|RunVerdict|Simulation|SnapshotMeta|Verdict"
     r"|(Async)?(Barrier|Lock|Semaphore|Transaction|Watch)|Async(BatchClaim|Claim|Lease|Permit))\.__init__"
     # Methods that only the library calls.
     r"|OpenStorage\.__call__|FaultInjector\.\w+|Limits\.check_ttl"

@@ -17,7 +17,7 @@ from raft_actors.peer import transport
 from raft_actors.peer.environment import Fetched, SliceLost
 from raft_actors.peer.transport import RayTransport, _slice_answered
 from raft_actors.protocol.slices import SLICE, describe
-from raft_actors.recording.calls import CallRecords
+from raft_actors.recording.member_calls import MemberCallRecords
 from raft_actors.recording.recorder import NullRecorder
 
 
@@ -53,7 +53,7 @@ class TestFetchingASnapshotSlice:
         dead = SimpleNamespace(remote=lambda _: SimpleNamespace(future=lambda: ended(death)))
         actor = SimpleNamespace(hello=greeted, read_snapshot=dead)
         monkeypatch.setattr(transport, "find_actor", lambda name: looked_up.put(name) or actor)
-        peers = RayTransport("g", (MemberId(1),), b"hello", DIRECT, CallRecords(0, NullRecorder()), Failures())
+        peers = RayTransport("g", (MemberId(1),), b"hello", DIRECT, MemberCallRecords(0, NullRecorder()), Failures())
         looked_up.get(timeout=20.0)
         told: Queue[Fetched] = Queue()
         while looked_up.empty():  # a handle that is of no use any more is looked up again
@@ -87,7 +87,7 @@ def test_the_lookup_thread_survives_an_exception_from_ray(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(raft_actors.network.actors, "ray", SimpleNamespace(get_actor=get_actor))
     monkeypatch.setattr(transport, "LOOKUP_RETRY_S", (0.001, 0.001))
-    peers = RayTransport("g", (MemberId(1),), b"hello", DIRECT, CallRecords(0, NullRecorder()), Failures())
+    peers = RayTransport("g", (MemberId(1),), b"hello", DIRECT, MemberCallRecords(0, NullRecorder()), Failures())
     assert greeted.get(timeout=20.0) == b"hello"
     peers.close()
 
@@ -102,7 +102,7 @@ def test_no_argument_is_so_large_that_ray_puts_it_into_its_object_store(monkeypa
 
     actor = SimpleNamespace(hello=SimpleNamespace(remote=remote), append_entries=SimpleNamespace(remote=remote))
     monkeypatch.setattr(transport, "find_actor", lambda name: actor)
-    peers = RayTransport("g", (MemberId(1),), b"hello", DIRECT, CallRecords(0, NullRecorder()), Failures())
+    peers = RayTransport("g", (MemberId(1),), b"hello", DIRECT, MemberCallRecords(0, NullRecorder()), Failures())
     assert sent.get(timeout=20.0) == (b"hello",)
     for size_bytes in (0, 1, FRAGMENT_BYTES, 5 * FRAGMENT_BYTES + 1):
         message = bytes(range(251)) * (size_bytes // 251 + 1)
