@@ -441,5 +441,6 @@ def _limits(run: Run, rows: _Rows, elected: list[_Leadership]) -> Iterator[str]:
         yield f"The leader's log was not checked in {counted(len(terms), 'term')}, for which it has no rows."
     if (count := len(np.unique(rows.cluster))) > 1:
         yield f"The store was restored or recovered, so its {count} clusters were checked separately."
-    if not run.meta.get("simulated") and any(each.at_ns > 0 for each in events_of(run, "state")):
+    may_have_deaths = len(run.faults) > 0 or any(each.at_ns > 0 for each in events_of(run, "state"))
+    if may_have_deaths and not run.meta.get("simulated"):
         yield "The last half second of a member that was killed may have no rows, and is then not checked."

@@ -34,12 +34,29 @@ class CallRecord:
     def replied(self, at_ns: int, reply: bytes) -> None:
         """The callee has sent this reply. Only a simulation knows that."""
 
-    def callbacks(self, ended: Callable[[Future[Any]], None]) -> tuple[Callable[[Future[Any]], None], Dropped]:
-        """Returns the callbacks `ended` and `dropped` for `Wire.send`. The first also calls the given `ended`."""
-        return ended, ignore_drop
+    def note_reply(self, reply: object) -> None:
+        """Receives the reply. Only a member's row has its fields."""
 
 
 UNRECORDED: Final = CallRecord()
+
+
+def callbacks(
+    record: CallRecord, ended: Callable[[Future[Any]], None]
+) -> tuple[Callable[[Future[Any]], None], Dropped]:
+    """Returns the callbacks `ended` and `dropped` for `Wire.send`. The first also calls the given `ended`."""
+    if record is UNRECORDED:
+        return ended, ignore_drop
+
+    def on_done(future: Future[Any]) -> None:
+        if (failure := future.exception()) is None:
+            record.note_reply(future.result())
+            record("ok")
+        else:
+            record("dropped" if isinstance(failure, CallLost) else "unavailable")
+        ended(future)
+
+    return on_done, partial(record, "dropped")
 
 
 class CallRecords:
@@ -54,8 +71,8 @@ class CallRecords:
     def watch(
         self, dst: int, method: str, size_bytes: int, ended: Callable[[Future[Any]], None], **columns: int | None
     ) -> tuple[Callable[[Future[Any]], None], Dropped]:
-        """Like `begin`, for a call with a future. Returns the result of `CallRecord.callbacks`."""
-        return self.begin(dst, method, size_bytes, **columns).callbacks(ended)
+        """Like `begin`, for a call with a future. Returns the result of `callbacks`."""
+        return callbacks(self.begin(dst, method, size_bytes, **columns), ended)
 
     def begin(self, dst: int, method: str, size_bytes: int, **columns: int | None) -> CallRecord:
         """Starts timing a call. The first outcome that the result gets is recorded."""
@@ -85,17 +102,3 @@ class RecordedCall(CallRecord):
         latency_ms = (records.recorder.now_ns() - row["t_sent"]) / 1e6 + in_ms
         outcome = "late" if outcome == "ok" and latency_ms > records.deadline_ms else outcome
         records.recorder.record("rpcs", row | {"latency_ms": latency_ms, "outcome": outcome})
-
-    def callbacks(self, ended: Callable[[Future[Any]], None]) -> tuple[Callable[[Future[Any]], None], Dropped]:
-        def on_done(future: Future[Any]) -> None:
-            if (failure := future.exception()) is None:
-                self._note_reply(future.result())
-                self("ok")
-            else:
-                self("dropped" if isinstance(failure, CallLost) else "unavailable")
-            ended(future)
-
-        return on_done, partial(self, "dropped")
-
-    def _note_reply(self, reply: object) -> None:
-        """The row of a client's call says nothing about its reply."""

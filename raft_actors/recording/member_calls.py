@@ -62,14 +62,14 @@ class _MemberCall(RecordedCall):
 
     def replied(self, at_ns: int, reply: bytes) -> None:
         self._note_time("t_replied", at_ns)
-        self._note_reply(reply)
+        self.note_reply(reply)
 
     def _note_time(self, column: str, at_ns: int) -> None:
         if self._is_open:
             self._row[column] = max(at_ns, self._row["t_sent"])  # rows of one simulated instant are nanoseconds apart
             self._unrecorded[self] = self._row
 
-    def _note_reply(self, reply: object) -> None:
+    def note_reply(self, reply: object) -> None:
         if "message" in self._row and isinstance(reply, bytes):
             self._row.pop("match_index", None)  # a duplicate of the request may have had another reply
             self._row |= reply_columns(reply)

@@ -462,7 +462,9 @@ class TestProcesses:
         assert c1.get("disk", timeout_s=PATIENT_S) == 1
 
 
+ONLY_SIMULATED = {"t_arrived", "t_replied"}
 BY_CHANCE = {
+    "open",
     "stall",
     "waiting",
     "pressure",
@@ -484,7 +486,10 @@ def contents_of(run: Run) -> dict[str, object]:
     ops, events = run.ops[run.ops["client"] == "c1"], run.events[~run.events["kind"].isin(BY_CHANCE)]
     return {
         "types": {name: frame.dtypes.astype(str).to_dict() for name, frame in frames.items()},
-        "filled": {name: {*frame.columns[frame.notna().any()]} - {*NOT_SIMULATED} for name, frame in frames.items()},
+        "filled": {
+            name: {*frame.columns[frame.notna().any()]} - {*NOT_SIMULATED, *ONLY_SIMULATED}
+            for name, frame in frames.items()
+        },
         "ops": ops[["op", "key", "status", "error", "value", "value_size", "found", "consistency"]].to_csv(index=False),
         "versions": (ops["version"] - ops["version"].min()).astype(str).tolist(),
         "events": {(row.kind, *sorted(json.loads(row.details))) for row in events.itertuples()},
