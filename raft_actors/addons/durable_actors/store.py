@@ -18,6 +18,7 @@ from raft_actors.backends import StoreBackend, backend_named, is_same_store
 from raft_actors.client.operation_rows import LAST_OP_ID
 from raft_actors.client.remote_recorder import RemoteRecorder
 from raft_actors.client.shared_client import before_exit
+from raft_actors.client.submitted import finish_task
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.common.clock import TimeLimit
 from raft_actors.kv.calls import Late, LoopWaiter, ThreadWaiter, Waiter, discard_coroutine, run, would_stall_loop
@@ -83,6 +84,7 @@ __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
     "run",  # runs such an algorithm in a thread
     "would_stall_loop",  # rejects a blocking call on an event loop
     "discard_coroutine",  # a user's sync function may have returned a coroutine
+    "finish_task",  # a method's submitted writes end before its commit
     "before_exit",  # a dispatcher ends while the client still works
     # Commits.
     "unreserved",  # only durable actors write under `.durable/`, and no user's lock fences them

@@ -230,7 +230,8 @@ class Actor:
             swap(own := {(base, name): value for base, name, value in attributes})
             self.task.process.own_variables = own | self.task.process.own_variables
             cls: Any = type(self.cls)(self.cls.__name__, (self.cls,), {"__module__": self.cls.__module__, **methods})
-            with nullcontext() if self.is_async else ending_as_on_ray(is_method=True), exit_as_a_crash():
+            ending = nullcontext() if self.is_async else ending_as_on_ray(is_method=True, is_constructor=True)
+            with ending, exit_as_a_crash():
                 if not inspect.iscoroutinefunction(cls.__init__):
                     return self._creation.invoke(cls)
                 await self._creation.invoke((instance := cls.__new__(cls)).__init__)

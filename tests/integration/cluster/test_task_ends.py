@@ -106,6 +106,7 @@ def test_a_method_raises_only_for_the_clients_that_it_has_created(connect: Any, 
     class Writer:
         def __init__(self) -> None:
             self.store = connect()
+            self.store.submit_append("number", [1])
 
         def write(self, is_kept: bool) -> None:
             future = (self.store if is_kept else connect()).submit_append("number", [1])
@@ -119,7 +120,7 @@ def test_a_method_raises_only_for_the_clients_that_it_has_created(connect: Any, 
     get(writer.write.remote(True))
     with pytest.raises(TypeMismatch):
         get(writer.write.remote(False))
-    with pytest.raises(kv.OperationError, match="1 of the writes"):
+    with pytest.raises(kv.OperationError, match="2 of the writes"):
         get(writer.close.remote())
 
 

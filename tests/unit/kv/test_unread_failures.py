@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import pickle
+import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -18,6 +20,8 @@ import ray
 
 import raft_actors
 from raft_actors import kv
+from raft_actors.client import submitted
+from raft_actors.common.clock import REAL
 from raft_actors.kv.errors import TypeMismatch
 from raft_actors.kv.testing import memory_store
 
@@ -351,3 +355,62 @@ def test_a_simulated_actor_keeps_its_fences_and_the_failures_of_a_client_in_self
             ray.get(holder.put.remote())
 
     sim.gather(sim.task(job))
+
+
+def test_a_constructor_leaves_its_failures_to_the_close(sim: Any) -> None:
+    @ray.remote
+    class Writer:
+        def __init__(self) -> None:
+            self.store = kv.connect()
+            fail(self.store)
+
+        def put(self) -> None:
+            kv.connect().put("k", 1)
+
+        def close(self) -> None:
+            self.store.close()
+
+    def job() -> None:
+        writer = Writer.remote()
+        ray.get(writer.put.remote())
+        with pytest.raises(kv.OperationError, match="1 of the writes"):
+            ray.get(writer.close.remote())
+
+    sim.gather(sim.task(job))
+
+
+def test_an_error_says_that_further_writes_have_failed(store: kv.Client) -> None:
+    for _ in range(3):
+        fail(store)
+    with pytest.raises(TypeMismatch, match="At least 3 such writes have failed"):
+        store.flush()
+
+
+def test_two_threads_that_connect_at_once_get_one_store() -> None:
+    """Otherwise a lock of one client would not fence the other. The second connects at each line of the first."""
+
+    def connect(group: str) -> submitted.SubmittedWrites:
+        return submitted.SubmittedWrites(group, REAL, lambda *_: None)
+
+    def race(group: str, step: int) -> list[submitted.SubmittedWrites]:
+        steps, clients, outer = itertools.count(), [], sys.gettrace()
+
+        def trace(*_: object) -> Any:
+            if next(steps) == step:
+                clients.append(connect(group))
+            return trace
+
+        sys.settrace(trace)
+        try:
+            clients.append(connect(group))
+        finally:
+            sys.settrace(outer)
+        return clients
+
+    for step in itertools.count():
+        with submitted.apart("raced"):
+            clients = race("raced", step)
+        if len(clients) == 1:
+            break
+        assert clients[0].store is clients[1].store
+    assert step > 10

@@ -82,6 +82,8 @@ class BodyEnding:
         if SCALARS.issuperset(map(type, contents)):
             return self
         copied = pickled_copy(failure)
+        if hasattr(failure, "__notes__"):  # the pickles of our own errors leave them out
+            copied.__notes__ = list(failure.__notes__)
         copied.__cause__ = failure.__cause__
         copied.__context__ = failure.__context__
         copied.__suppress_context__ = failure.__suppress_context__
