@@ -65,6 +65,11 @@ def _notices(run: Run, window: ReplayWindow, violations_ns: list[int]) -> Iterat
     if outside := [at_ns for at_ns in violations_ns if not window.start <= at_ns <= window.end]:
         count = counted(len(outside), "violation")
         yield f"The run has {count} outside this window, the first at {outside[0] / 1e9:,.3f} s."
+    if not run.meta.get("simulated"):
+        yield (
+            "On Ray, the times at which requests arrive and replies leave are estimates. A killed member's last half "
+            "second can be missing, so its log may look too short."
+        )
     if run.logs.empty:
         yield "The run has no record of the members' logs."
     if bound_ns := max(clock_bound(run, frame) for frame in ("rpcs", "events", "logs", "faults")):

@@ -126,6 +126,7 @@ def test_an_old_run_on_ray_has_only_estimated_messages_and_says_what_it_lacks(tm
     data = data_of(analysis.load_run(RUN_ON_RAY).replay())
     column = data["messages"]["columns"].index("estimated")
     assert {row[column] for row in data["messages"]["rows"]} == {1}
+    assert data["notices"][0].startswith("On Ray, the times at which requests arrive")
     with ZipFile(ROOT / "tests/support/analysis/run-closed-by-2.3.0.zip") as archive:
         archive.extractall(tmp_path)
     assert "The run has no record of the members' logs." in data_of(analysis.load_run(tmp_path).replay())["notices"]
