@@ -60,10 +60,7 @@ nav:
       - guide/analysis.md
   - The store:
       - guide/keys.md
-      - guide/transactions.md
-      - guide/queues.md
-      - guide/watches.md
-      - guide/locks-and-limits.md
+      - guide/coordination.md
       - guide/calls.md
       - guide/testing.md
       - guide/state-machine.md
@@ -77,9 +74,7 @@ nav:
   - Add-ons:
       - addons/durable-actors.md
       - addons/entities.md
-      - addons/durable-rules.md
-      - addons/serve-tasks.md
-      - addons/optuna.md
+      - addons/integrations.md
   - Reference:
       - reference/configuration.md
       - reference/command-line.md

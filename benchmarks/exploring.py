@@ -28,7 +28,7 @@ from raft_actors.simulation.explore.trial import Trial
 from tests.support.checkouts import BASE, HERE
 from tests.support.measuring.figures import Figure
 from tests.support.simulation import examples
-from tests.support.simulation.crash_bugs import CRASH_BUGS, README_BUGS
+from tests.support.simulation.crash_bugs import CRASH_BUGS, DOUBLE_PAYMENTS
 from tests.support.simulation.planted_bugs import Bug, Program, Sim
 from tests.support.simulation.published_bugs import PUBLISHED
 from tests.support.simulation.repeating import count_repeated
@@ -159,7 +159,7 @@ def _crash_figures(seeds: range, clean_runs: int, results: Results, say: Callabl
         say(f"{name}: found in the runs {runs}")
         results[name] = {HERE: turns, CORRECTED: [_corrected_turn(name, bug, seeds.start, clean_runs, say)]}
         yield Figure(name=f"{name}: found within {CRASH_RUNS} runs", value=len(runs), unit="seeds", at_least=len(seeds))
-        runs_max = 6 if name in README_BUGS else None
+        runs_max = 6 if name in DOUBLE_PAYMENTS else None
         yield Figure(name=f"{name}: runs until found, at most", value=max(runs, default=None), at_most=runs_max)
         yield _alarm_figure(name, results[name])
 

@@ -63,6 +63,17 @@ class Limits:
 
     The limits are set when the store is created. Only the quota can be changed later.
 
+    The limit on a value's size is fixed when the store is created, so to raise it later, load a dump into a new store.
+    With a limit above 8 MiB, pass the same `config` at every start, or writing a value of about 9 MiB or more raises
+    `SizeLimitExceeded`.
+
+    Towards the quota, a key with its value, or a queue item, counts as its bytes and about 200 more. An item's `key=`
+    and its delay count as one more key each. Each active rate limiter beyond the first 100,000 counts as about 350
+    bytes.
+
+    A member needs more memory than the quota, for its log and its buffers. Tools such as `top` show still more, because
+    snapshots pass through Ray's object store, and those shared pages then count as the process's resident memory.
+
     Attributes:
         key_bytes_max: Maximum size of a key, encoded as UTF-8. Default: 64 KiB.
         value_bytes_max: Maximum size of an encoded value, also after an append. A `str` is measured as UTF-8, `bytes`

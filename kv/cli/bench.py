@@ -2,6 +2,20 @@
 
 With a fault or several rates, the command runs an experiment on a store of its own instead (bench_faults.py): on
 Ray (bench_ray.py) or in virtual time, once or repeatedly (bench_seeds.py). bench_load.py makes the load.
+
+A step sends every operation that was due, so at too high a rate it lasts longer. With a list of rates, the column
+`per_s` shows the rate reached. If a process stalls or the client falls behind its schedule, the step gets a `warning`:
+stop other programs or lower the rate, and repeat it. A machine can also be slow without stalls, so include a step
+without faults as a baseline.
+
+With `--seeds` and `--kill-leader`, the table shows the seeds' median and range in place of confidence intervals. The
+command exits with 1 if any seed is not linearizable or had a fault without effect, or else with 3 if any check is
+undecided. After Ctrl-C or a failed seed, the command prints the finished seeds and exits with 1.
+
+Stores on Ray run one after another. Simulated seeds that run as Ray tasks need nodes with the extra `analysis`. A
+simulation has no real disks, so `--simulate` rejects `--data-dir`. In a replay, each step begins with the same keys,
+and operations other than gets, puts, appends and deletes are left out. In JSON, columns such as `p99_low_ms` bound an
+interval. With `--kill-leader` and `--seeds`, `p90_lowest` is the lowest p90 of any seed.
 """
 
 from __future__ import annotations

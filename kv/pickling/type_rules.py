@@ -89,6 +89,52 @@ class TypeRule:
 
     Pass rules to `kv.durable(types=...)` for an actor's state, and to `kv.register_types` for values and queue items.
 
+    A pickle names each class by module and qualified name. The reader normally takes the first of these that exists:
+
+    1. The class of that name in the reading code's globals, or in an importable module.
+    2. The newest class of that name in the reader's process, such as one that a function has defined or Ray has sent.
+    3. A stand-in, built from a definition inside the value. It shows the class as it was when the writing process first
+    stored it.
+
+    So an old object runs today's methods, and reading never modifies a class of yours. A stored function keeps its own
+    code. The code of such a function, or of a stand-in, runs only on the version of Python that stored it, and raises
+    `ValueUnreadable` on any other.
+
+    A script's class is stored with its annotations, so the write can raise `TypeMismatch` if a name in them is
+    undefined at run time. If you import a name only under `TYPE_CHECKING`, begin the file with `from __future__ import
+    annotations`. Ray needs that import too for an actor whose methods' annotations name its own class, and for a
+    script's dataclass whose fields do.
+
+    What happens when your classes change:
+
+    - If you add a field with a default to a dataclass, an attrs class or a Pydantic model: old objects get the default.
+      That is not guaranteed if the class defines both `__getstate__` and `__getattr__`.
+    - If you add a field without a default: old objects lack the field.
+    - If you add or renumber the members of an enum: stored members keep their names. But release 1.0.0 stored the
+      members of an imported enum by value, so write such keys again before you renumber.
+    - If you rename or remove an enum's member: reading that member raises `ValueUnreadable`. Keep the old name as an
+      alias, as in `DONE = FINISHED`.
+    - If you reorder the fields of a script's named tuple: old values keep the old class, so no field gets another's
+      value.
+    - If you move or rename a class: pass `kv.TypeRule(Job, old_names=["jobs.Job"])` to `kv.register_types` until all
+      old objects have been written again; reading a key does not rewrite it. A script's class was `"__main__.Job"`.
+    - If you call a function several times to create classes: give each class its own `__name__` and `__qualname__`.
+      Otherwise an object may load as an instance of the newest one.
+    - If you store many small objects: put their class in a module that all readers can import. A script's dataclass
+      adds about 2 kB of definition to each value.
+
+    A new field's `default_factory` runs at each `get` of an old object, so a random default differs each time. In a
+    durable actor it runs once, and its result is saved.
+
+    Register a rule in every process that writes such objects. A reader needs a rule only for `old_names`. These need no
+    rule, and this is what comes back of each:
+
+    - An exception: its attributes, whatever arguments its `__init__` takes.
+    - A `ctypes` array, as in an `HdrHistogram`: the array.
+    - A subclass of `Counter`, `dict`, `list`, `str`, `date`, `numpy.ndarray` or a similar type: its contents and
+      attributes, unless it has pickle methods of its own. Its `__new__`, `__init__` and `__setitem__` do not run, so a
+      class that interns its instances needs a `__reduce__`.
+
     Raises:
         ConfigError: An argument is invalid, or the arguments contradict each other.
 

@@ -137,6 +137,10 @@ class Barrier(_Barrier, WithSettings):
     counted, and a restarted process is counted once. The barrier never counts a party that has been dead, frozen or cut
     off from the store for more than 2 s. It can be reused immediately after it opens.
 
+    After a stall of `ttl_s`, the same `wait` rejoins as the latest arrival. But if the party had seen all parties
+    arrive, or its last request went unanswered, the others may have passed, so its `wait` raises `LeaseEnded` with the
+    outcome `"unknown"`.
+
     Example:
         rank = store.barrier("trainers", parties=4).wait(timeout_s=600)
     """

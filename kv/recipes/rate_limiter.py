@@ -386,6 +386,13 @@ class RateLimiter(_RateLimiter, WithSettings):
     process are served in order, but a process that takes tokens in a loop can starve another. A `take` that raises
     `RateExceeded` has used no tokens. A cancelled one may have used them.
 
+    - **A small `burst` lowers the rate**, because a full bucket gains nothing while a `take` is on its way. If a write
+      takes 5 ms, the full rate needs a `burst` of about `per_s / 50`.
+    - **Limiters for each user need no cleanup.** One that was never configured takes memory only while it is *active*:
+      from a `take` until its bucket is full again.
+
+    To guarantee shares, give each process its own limiter.
+
     Example:
         store.rate_limiter("llm", per_s=10).take()  # returns when the call may be made
     """

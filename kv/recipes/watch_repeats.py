@@ -12,6 +12,10 @@ A first loss after a long wait costs up to 2.25 s, and while calls are being los
 second. A repeat has its call's number and positions, and only the first answer that ends the call counts. So no change
 is skipped or delivered twice. Repeats postpone neither the hold's end nor the call's timeout, so a silent member gets
 no more time.
+
+A process's watches share one long poll to a member. After a lost message, the next 256 polls are retried sooner.
+Another loss then costs a quarter of the time since the last change, but at least a few round trips and at most about
+1 s.
 """
 
 from __future__ import annotations

@@ -7,6 +7,15 @@ So the client learns from such an answer. If a put left with 0.25 s to go, and i
 need a *reserve* of 0.5 s. Until the queue is empty, the client *sheds* those that have less time left: they fail
 unsent, and younger puts take their place. If 0.5 s is too short as well, the next late answer doubles the reserve.
 Quick successes shrink it again, because a busy process's queue may never be empty.
+
+Shedding begins when a call has spent over half of its timeout in the queue, and is then answered after its deadline. It
+ends when the queue is empty or answers are quick again. An outage alone does not cause it, but after a brief slowdown
+it may fail calls that would have succeeded.
+
+Renewals, releases, acks, commits with an ack, the commands of locks, and `flush` are never shed.
+
+Shedding does not help if one answer takes over half of the timeout, or if many processes make one call each. Then raise
+`timeout_s`, or send less.
 """
 
 from __future__ import annotations

@@ -20,6 +20,18 @@ Any other argument must match its annotation (`_matches`). Most calls check thei
 `checked` compares them only once the call has failed. `typed` does so first, where a wrong one might go unnoticed.
 
 tests/repository/test_arguments.py gives wrong arguments to every public signature.
+
+What a parameter of a public call or a config class accepts:
+
+- A flag: `True`, `False`, 1, 0 and NumPy's bools. `None` or a string only if the signature allows it.
+- A callback: anything that can be called.
+- A time or a fraction: a number in the documented range, also NumPy's. Never `nan`, a bool or a string. `math.inf` only
+  where it means no limit.
+- Any other parameter: the type in the signature.
+
+The error is a `ValueError`: `kv.ConfigError`, or `kv.InvalidArgument` for what is sent to the store, such as a key or
+`ttl_s`. For the last kind, the error may be delayed until the argument is used. A `submit_*` method raises at once, and
+a coroutine at the latest when it is awaited.
 """
 
 from __future__ import annotations

@@ -20,6 +20,18 @@ misses nothing that any process has applied:
 
 No lease is taken back: a paused holder would not notice. If no lease is asked for, every entry says 0 and nothing
 waits. docs/internals/safety.md#read-leases has the full proof.
+
+The first lease read starts the lease, and the leader renews it until 5 s after the last lease read. For a user, this
+means:
+
+- **During a read lease, failover takes up to 0.75 s longer** for all clients, because a new leader waits for that lease
+  to end.
+- **Only the rates of the members' clocks matter.** The default slewing of ntpd and chrony is safe, and so are a paused
+  process and a suspended machine.
+- **A virtual machine that is frozen from outside**, with all its clocks, may answer lease reads from an old state for
+  half a second after it thaws. Writes and linearizable reads depend on no clock.
+- **Without a read lease, the leader falls back to a linearizable read.** That happens just after an election, during a
+  leadership transfer, on full disks, and when commits take over 0.25 s.
 """
 
 from __future__ import annotations

@@ -19,6 +19,11 @@ appends after a loss, or an `appends_in_flight_max` above its default of 3.
 
 Stale reads ask nobody, but a member that has just started may hold nothing, or know nothing to be committed. So it
 gives none until it has *caught up*: its commit index has reached that of a leader for which step 1 holds.
+
+When the members' disks stall, a `put` waits, because a majority has to sync it. A `get` needs the followers' answers,
+but by default waits for their disks only after an election or lost messages. If the followers finish no write for
+`RaftConfig.check_quorum_ms`, by default 1.2 s, the leader steps down. An election needs disks too, so all calls but
+stale reads then wait for the stall to end.
 """
 
 from __future__ import annotations

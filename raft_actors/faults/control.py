@@ -106,6 +106,26 @@ class Faults(RuleBuilder[str | None], Closing):
     that need files, actors or machines raise an error: remove_actor, fail_disk, fill_object_store, wipe, damage and
     kill_node. But only there do kill, pause and slow also take the label of a task (`Simulation.task`).
 
+    Each label has its own connections and batches, so give all threads one label to measure throughput. Calls about an
+    earlier fault, such as `resume`, `restart` and `held`, raise `FaultFailed` for a role, so get the member's number
+    first with `pick`. Leaving the handle's `with` block ends all of the store's faults.
+
+    A fault's *scope* is its `src`, `dst`, `method` and direction, or for a partition its nodes, however they are split.
+    "leader" may mean another member next time, so `remove` such a fault before you repeat it, or two may be in force.
+    For example:
+
+    - `delay((5, 5))`, and then `delay((9, 9))`: 9 ms.
+    - `delay((5, 5))`, and then `delay((9, 9), dst=1)`: 14 ms to member 1, and 5 ms elsewhere.
+    - `drop(request=0.3, reply=0.01)`, and then `drop(request=0.6)`: 60 % of requests, 1 % of replies.
+    - `drop(request=0.1)`, and then `drop(request=0, dst=1)`: `ConfigError`: 0 cannot exempt a link from another drop.
+    - `pause(0, for_s=60)`, and then `pause(0, for_s=1)`: a pause of 1 s.
+    - `slow(0)`, and then `pause(0)`: `FaultFailed`, in either order.
+    - `slow(0)` or `pause(0)`, and then `kill(0)`: no fault once the member has restarted.
+
+    A slow disk delays writes, but not reads. Syncs well over 0.5 s can depose the leader, and one over 5 s counts as
+    stuck. If more than twelve clients make blocking calls, a drop can delay a call by 400 ms, because each client then
+    waits that long to retry, unless it has recently lost another call.
+
     Example:
         store = kv.start("jobs", faults=True)
         injector = faults.connect("jobs")
@@ -484,6 +504,8 @@ class Faults(RuleBuilder[str | None], Closing):
         client or a drop that hit nothing is no error.
 
         A `network` fails if a member had no row in its matrix, or if a pair names a member that never existed.
+
+        A drop of 0, a rare drop that hit nothing by chance, and a delay on a cut link all pass.
         """
         ineffective, flaws = self._ask("ineffective"), self._ask("flaws")
         if ineffective:

@@ -48,6 +48,78 @@ class StateMachine(Protocol):
     A class refuses the logged commands of other versions, and the snapshots of higher versions, except those in its
     attribute `replays`, such as `(1,)`.
 
+    **A new class after a crash.** Without a shutdown, the next start replays the commands since the last snapshot, and
+    logs a warning. A member stops rather than apply a command that another version accepted, and `start` raises
+    `StartFailed` if the remaining members are not a majority. Run `raft-kv --name tally shutdown --no-flush`, and
+    choose:
+
+    - If the old commands have the same effect in the new class: give the new class `replays = (1,)`, the versions whose
+      commands it may apply.
+    - If the old commands would have another effect: start and shut down the group with the old class first. If that
+      fails because the new class has already written a snapshot, give the new class `replays`, and accept the other
+      effect.
+
+    Commands logged by raft-actors 2.1 or earlier, and snapshots of 2.2 or earlier, record no version and are never
+    rejected. So upgrade raft-actors and your class in separate steps.
+
+    **Rolling back.** An older `restore` would drop newer fields, so a lower version rejects a higher version's
+    snapshot. `start` raises `StartFailed`, and the data is intact: run `raft-kv --name tally shutdown --no-flush`, and
+    start the newer class. To go from version 2 back to 1 on purpose:
+
+    1. Save a backup. **Step 3 permanently discards whatever the older `restore` ignores.**
+    2. Shut the group down, so that version 1 replays nothing.
+    3. Give the older class `replays = (2,)`, start the group with it, and shut it down.
+    4. Remove `replays`.
+
+    **The members disagree.** The members compare the results of `apply`, but not their states, and find a difference
+    within 10 s. So a random number that `apply` only stores goes unnoticed until it reaches a result. After a
+    difference, `group.status()` and `raft-kv doctor` say "not deterministic". The leader answers before the comparison,
+    so a caller may already hold a wrong result.
+
+    If a majority agrees, the other members are stopped, and the group continues. A `snapshot` or `restore` that loses
+    data also causes this, and the stopped member may then be the only right one, so test those methods first.
+
+    If `snapshot` loses data, do not shut down yet, and see "A snapshot is wrong" below. If only `restore` does, and
+    queries show a wrong state, shut down and recover from the stopped member with the fixed class, which loses the
+    commands since that member stopped. Otherwise:
+
+    1. Call `group.shutdown()`. It raises `PeerFailed` to report the stopped member, but the group is down.
+    2. Start the group with the fixed class.
+    3. Call `group.membership.replace(member_id)` for the stopped member.
+
+    If no majority agrees, new calls raise `Overloaded`. If a member is down, start it to break the tie. Otherwise
+    recover from one member with the fixed class, which must keep the old `version` or list it in `replays`. The
+    commands after that member's newest snapshot are replayed, and may get other results.
+
+    **`apply` raises or hangs.** Callers get `Timeout` or `NoQuorum`, whose message names your line, as in `ValueError
+    in apply (counter.py:12)`. The exception's text may hold your data, so it goes only to the member's log.
+
+    A method that hangs is never interrupted. After 2 s, the callers' errors, `status` and `doctor` show its current
+    line, as does the log after 5 s. Native code that holds the GIL hides the line.
+
+    1. Fix the class. The command stays in the log, so `apply` must return a result for it. Keep the `version`, or list
+    the old one in `replays`.
+    2. Call `group.shutdown(flush=False)`, because stopped members cannot upload. After a hang, also pass a short
+    `flush_timeout_s`.
+    3. Start the group with the fixed class. The members that the exception had stopped apply the command again. One
+    whose results differed from the majority's stays stopped.
+
+    If it is `snapshot` that hangs, a shutdown waits ten minutes, or `flush_timeout_s`. The next start replays the
+    commands, so fix `snapshot` without changing `apply`.
+
+    **A snapshot is wrong.** A member keeps the commands between its two newest snapshots, with three exceptions
+    (core/snapshotting.py), such as a nearly full disk. **If a start shows a wrong state, do not shut down yet, because
+    that discards those commands.** These steps return to the older snapshot, and replay the commands. That helps only
+    if the older snapshot is right, which the library cannot tell, so keep your copies, and check the state afterwards.
+
+    1. Stop your callers, because later commands will be lost.
+    2. Copy every member's data directory, such as `~/.raft_actors/tally/0`.
+    3. Shut the group down.
+    4. Replace every directory with its copy, to undo the shutdown. Leave none out, because mixing old and new
+    directories is unsafe.
+    5. In each, remove the `snap-INDEX-SERIAL.snap` files with the highest `INDEX`.
+    6. Fix `snapshot` and `restore` in the version that accepted the commands, and start the group with it.
+
     Example:
         class Tally:
             total = 0
@@ -95,10 +167,17 @@ class StateMachine(Protocol):
         The snapshot must show the state as it is when the first fragment is requested, which happens right after this
         call. `apply` may run between two fragments, and its changes must not appear in later fragments. The member
         serves no caller while a fragment is being produced, so produce each fragment quickly.
+
+        If the leader blocks in a `snapshot` that the archive is waiting for, it does not step down, so the whole group
+        waits for up to ten minutes.
         """
 
     def restore(self, chunks: Iterator[memoryview]) -> None:
         """Replaces the state with the output of `snapshot`.
+
+        By default, `start` gives up after a minute without progress, and each chunk that `restore` reads counts as
+        progress. If `restore` computes for over a minute after the last chunk, pass a longer `start_timeout_s` to
+        `raft_actors.start`.
 
         Args:
             chunks: The same bytes that `snapshot` yielded, but possibly split at different positions. Read them all:

@@ -108,6 +108,34 @@ class Storage(Protocol):
     """A durable log with term, vote and genesis in it, and snapshots beside it.
 
     One thread at a time uses it, except for snapshots: one other thread may write them, and any thread may read them.
+
+    To use a *persister* of your own, pass its class as `storage=` to every start. docs/examples/persister.py has one on
+    SQLite. It must follow these rules:
+
+    - **Sync before a method returns**, and make each `write` atomic. The member votes and acknowledges as soon as it
+      returns.
+    - **Create the folder `path`, and keep the data there.** The group finds a member's node by it, `delete_data=True`
+      deletes it, and the fault `wipe` empties it. The member's umask is 077.
+    - **Leave the member's files alone:** `PERSISTER`, `PERSISTER_ERROR`, `PERSISTER_GENESIS`, `STOPPED`, `STARTS`,
+      `COPY` and `DEPOSED`. The member also locks the folder.
+    - **Release everything in `close`.** The library may open and close the persister in another process, to inspect the
+      data before the member starts.
+    - **Choose a lasting format.** A later release may not load pickles of the library's objects.
+    - **Archives and recoveries need the default persister.** You can save a backup, which restores to the default.
+
+    Nobody knows what a failed write has left on disk, so it is never repeated. Errors are logged, and `group.status()`
+    shows the latest for five minutes. If the persister raises:
+
+    - While it writes a snapshot: the member takes another one later.
+    - While it opens or reads a snapshot: the member takes a new one. If it needs the unreadable one to restore its
+      state, its peer actor restarts.
+    - `OSError` or `StorageFailed` in `write`, `write_genesis`, `mark_synced` or `compact`: the peer's process exits.
+      Ray restarts it, and it opens the persister again.
+    - `OSError` or `StorageFailed` in its constructor: the peer tries again, with pauses of up to 4 s.
+    - Another error in those four methods or the constructor: the member stops until you run `raft-kv restart-member`,
+      because a bug would recur. So raise `StorageFailed` for transient errors.
+    - In `measure` or `log_bytes`, or a snapshot's `abandon` or `close`: the member continues.
+    - In `close`: `kill` and `shutdown` raise `PeerFailed`.
     """
 
     @property

@@ -28,7 +28,7 @@ from tests.support.cluster.isolated_cluster import (
     why_impossible,
 )
 from tests.support.cluster.machines import HEAD, HOME, Machines
-from tests.support.repository.blocks import FAULTS_PAGE, each_block
+from tests.support.repository.blocks import EXPERIMENTS, FAULTS_PAGE, each_block
 
 UID: Final = 4711
 AS_USER: Final = ("setpriv", f"--reuid={UID}", f"--regid={UID}", "--clear-groups")
@@ -115,8 +115,8 @@ def start_ssh(user: User, laptop: str) -> None:
 def follow_guide(user: User, laptop: str, folder: str, experiment: str, fetch_and_check: str) -> None:
     """Runs two shell blocks of the guide in a new folder of the laptop."""
     user.run(laptop, f"mkdir {folder}")
-    for name, program in zip(("experiment.py", "fetch.py"), each_block(FAULTS_PAGE, "py")[-2:], strict=True):
-        (user.home(laptop) / folder / name).write_text(program)
+    for name in ("experiment.py", "fetch.py"):
+        (user.home(laptop) / folder / name).write_text((EXPERIMENTS / name).read_text())
     print(output := user.run(laptop, experiment, folder))
     where = re.search(r"recorded its run in (?P<RUN>\S+) on node (?P<NODE>[\d.]+)", output)
     assert where, "the shutdown has not named the run"

@@ -87,7 +87,7 @@ def test_no_text_advises_installing_our_name_from_an_index() -> None:
 
 def test_the_product_and_the_examples_name_only_pages_and_headings_that_exist() -> None:
     code = [path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")]
-    others = [*DOCS.glob("examples/*.py"), *DOCS.glob("examples/*.yaml"), *DOCS.glob("monitoring/*")]
+    others = [*DOCS.glob("examples/**/*.py"), *DOCS.glob("examples/*.yaml"), *DOCS.glob("monitoring/*")]
     text = "\n".join(path.read_text() for path in (*code, *others))
     links = set(re.findall(r"(?<![\w/])docs/[\w./-]*\w(?:#[\w-]+)?", text))
     assert "docs/guide/analysis.md#columns" in links
@@ -96,7 +96,7 @@ def test_the_product_and_the_examples_name_only_pages_and_headings_that_exist() 
 
 @pytest.mark.parametrize("page", GUIDE, ids=ids)
 def test_a_guide_page_has_only_the_kinds_of_code_block_that_the_tests_run(page: Path) -> None:
-    experiments = {"py", "sh", "output"} if page == FAULTS_PAGE else set()
+    experiments = {"sh", "output"} if page == FAULTS_PAGE else set()
     assert set(re.findall(r"^```(\w+)", page.read_text(), re.MULTILINE)) <= {"python", "text", *experiments}
 
 

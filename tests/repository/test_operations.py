@@ -10,9 +10,9 @@ import click
 import pytest
 
 from raft_actors.kv.cli.main import cli
-from tests.support.repository.blocks import DOCS, RULES_PAGE, blocks
+from tests.support.repository.blocks import DOCS, DURABLE_PAGE, blocks
 
-PAGES = [*sorted(DOCS.glob("operations/*.md")), RULES_PAGE]
+PAGES = [*sorted(DOCS.glob("operations/*.md")), DURABLE_PAGE]
 
 
 def parse(words: list[str]) -> None:

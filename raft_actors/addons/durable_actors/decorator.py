@@ -111,6 +111,91 @@ def durable(
     default are not retried if they yield. Ray's `repr` and truth test of the actor never commit or raise. An object
     with `__slots__` has a generated subclass as its type outside its methods, so test it with `isinstance`.
 
+    **What is saved.** List an attribute that cannot be pickled in `transient=`, along with anything derived from it,
+    such as a socket's port, which would otherwise load with its old value. To continue a generator, save its position,
+    and create it again in `__setstate__`. The other attributes are pickled together, so two that share an object still
+    share it after a load. `__getstate__` and `__slots__` work as usual. Keep a model's optimizer in an attribute too,
+    so that the momentum is saved. Tensors on a GPU go through PyTorch's own pickle, which is untested here. A tensor,
+    module or optimizer loads with its gradients and hooks, but not its autograd graph, so `backward()` through it
+    raises `ValueUnreadable`. A saved handle does not keep an unnamed actor alive through a crash, so keep a handle in
+    another process too. The files in state/objects have the rules for locks, views, handles, references and threads.
+
+    These things change at a restart, without an error:
+
+    - **Globals, global random generators and reassigned class attributes** start afresh.
+    - **The order of a set** may differ, and with it the result of `pop()` or of a loop. Use `sorted()` where the order
+      matters.
+    - **A saved `time.monotonic()` or `id()`** means nothing on another machine or in another process.
+    - **Sharing with objects outside the state ends.** So does sharing that pickle cannot see, as between two closures
+      over one variable, or an Arrow array and its NumPy source.
+
+    **Size.** The whole state is in memory, both as objects and as bytes, and a start reads all of it. The store's limit
+    on a value's size does not apply to a state or to results, but its quota does. A large change is still atomic, but
+    needs space for both the old and the new values.
+
+    **Generators.** A method may `yield`, sync or async. The changes before a `yield` are committed before its item is
+    sent. A second run could give other items, so a crash ends the stream with `Interrupted`: read the actor's state,
+    and call again. A generator that has neither sent nor committed anything runs again.
+
+    **Crashes.** A call that crashes the actor at every retry raises `DurableActorError` after three crashes, or ten in
+    an async class. `ray.cancel` and `ray.actor.exit_actor()` do not count as crashes: the call commits its changes so
+    far. A SIGTERM, or `sys.exit` with an error code, is a crash.
+
+    With `max_task_retries=0`, a call's outcome after a crash is unknown. A restart needs the constructor's arguments,
+    and large ones die with the creator's process, so pass a detached actor a path or a key instead of an `ObjectRef` or
+    an argument above 100 KiB. A method also runs again if:
+
+    - `retry_exceptions` retries it, as in a plain class.
+    - Ray retries a `__ray_call__` on a sync class, where the call has no id. Mark the methods that it calls `@kv.once`.
+    - The call only put a job into a transient queue for a background task, so it saved nothing, and Ray retries it. Let
+      the caller pass an id with the job, and let the task call a `@kv.once` method on `self` with that id.
+    - The commit of an overlapping call was rejected.
+    - The retry comes after the object has forgotten the call.
+
+    **Migrations.** `migrate` must return all saved attributes, except those that `__init__` no longer creates. Renaming
+    the durable class also needs a higher `version` and `migrate`. If you break either rule, calls raise
+    `DurableActorError`. A class inside the state that has moved or gained a default field needs no migration.
+
+    The migration runs twice, first as a trial. If the trial or `__init__` fails, the old actor, if there is one, keeps
+    running. If the new class's `__setstate__` fails, the old actor is already replaced, but the state is unchanged, so
+    create the actor again from the old class.
+
+    If the class's `version` is lower than the state's, the actor exits, and leaves the state unchanged. If you deploy
+    with `get_if_exists=True`, kill the old actor first, or Ray returns it with its old code.
+
+    **Errors of a call.** If a change cannot be committed, the actor cancels its open calls and tasks, and loads the
+    last committed state. The call that made the change gets the error. The other calls run again, unless some of their
+    changes were committed.
+
+    Python cannot stop a thread, so an actor with threads, tasks or child actors restarts its process for that load. If
+    `max_restarts` is used up, later calls raise `DurableActorError`.
+
+    - `TypeMismatch`: an attribute or entry cannot be saved, or the call has changed a container of the class or an
+      object that entries share.
+    - `StoreFull`: the store is at its quota, and the call would grow the state.
+    - `Full`, `SizeLimitExceeded`: a queue is at its `maxsize`, or a call enqueues more than one commit holds.
+    - `Interrupted`: part of the call was committed before a failure, or a retry's result is no longer stored.
+    - `Conflict`: the call was undone and cannot run again, because it may have changed one of its arguments. Plain
+      lists, dicts and sets of numbers and strings never cause this.
+    - `ChangesLost`: with write-behind, answered calls could not be committed.
+    - `ActorReplaced`: a newer actor has taken the key.
+    - `DurableActorError`: the state is newer than the class, belongs to another class or job, or cannot be loaded. Or
+      the call always crashes. If the constructor raises it, callers get Ray's `ActorDiedError`.
+    - `UnknownStore`, `Superseded`: there is no such store, or another cluster took it over. A starting actor postpones
+      `__init__` until a call finds the store.
+    - `NoQuorum`, `Timeout`: the store was down, or a deletion or copy held the state, for `timeout_s` (default 30 s).
+      This attempt wrote nothing.
+
+    A starting actor, and a call whose commit may have been sent, wait through any outage. If an earlier attempt may
+    have been committed, the error's `outcome` is `"unknown"`.
+
+    In a full store, calls that do not grow the state still succeed. They may exceed the quota by an *overdraft* that
+    all actors share: 64 MiB or a tenth of the quota, whichever is more. Once that is used up, they can raise
+    `StoreFull` too. An actor can then still restart, but a new actor cannot start on an existing state.
+
+    If the store is restored while an actor runs, the actor warns and loads the restored state. After `delete_durable`,
+    it starts over from `__init__`.
+
     Args:
         store: The store's name.
         key: The name under which the state is stored, or a function that computes this name from the constructor's
@@ -218,6 +303,15 @@ def once[F: Callable[..., Any]](*, by: str) -> Callable[[F], F]:
     raises `StoreFull`, and has no effect. An id without its result takes about 11 bytes of the quota and 19 bytes of
     the object's memory, and a start reads all such ids.
 
+    Suppose that a durable actor calls `bank.pay.remote(10)` and dies before its commit, so that its retry pays again.
+    If the bank is an entity, send it a message. Otherwise mark `pay` with `@kv.once`, and pass the id
+    `f"{task_id}/{number}"`. Here `task_id` is `ray.get_runtime_context().get_task_id()`, which a retry keeps, and
+    `number` counts the payments within the method. Other ids fail:
+
+    - `uuid4()`: the retry has a new id, and pays twice.
+    - A counter in an attribute: reordered retries swap ids, so one payment is doubled and another dropped.
+    - The task id alone: the task's second payment is dropped, or raises `InvalidArgument`.
+
     Args:
         by: The argument's name. Its value is a str, an int or a UUID. Different methods may use the same value
             independently.
@@ -294,6 +388,20 @@ def resumable[F: Callable[..., Any]](method: F) -> F:
 
     A retry of a call that is still running waits for it. A call cannot resume within its process, and raises
     `Interrupted`, if its arguments exceed 16 MiB and hold a mutable object other than a plain list, dict or set.
+
+    The retry comes from the caller's process, so for a loop that must outlive its driver, create the actor with
+    `lifetime="detached"`, and let `__setstate__` start the loop in an `asyncio` task or a thread.
+
+    An unfinished call also starts again after an outage of the store, or when another call's change cannot be
+    committed. If its own change cannot be committed, it raises the commit's error, or `kv.Interrupted` if an earlier
+    step was committed.
+
+    - **Local variables are lost.** If the call had taken a token from a saved queue, that token is gone. Note the
+      holders in an attribute, so that `__setstate__` can work out which tokens are free.
+    - **An async loop needs `async with kv.atomic(self):`** around each step. Otherwise its steps may not be saved, or
+      another call could commit half of one.
+    - **Do not hold a global lock around a `kv.atomic` block.** With `max_concurrency`, waiting calls run at the end of
+      the block, and one that takes the lock would deadlock. A `threading` lock in an attribute is safe.
 
     Args:
         method: A method of a `durable` class. The decorator has no effect when another method invokes this one.
@@ -386,6 +494,20 @@ def send(method: object, /, *args: Any, delay_s: float = 0, timer: str | None = 
     This function checks that the target's collection and method exist. If the store does not answer that check within
     5 s, the message is sent unchecked, and `raft-kv doctor` names a wrong target later.
 
+    The order of a target's messages also holds in an outage, in a full store, and while the target cannot load. Timers
+    follow the time of day: on a new cluster, an overdue one fires as soon as you create the actor or call
+    `kv.entities`.
+
+    After a restart or a deployment, which may have fixed the method, a message that has raised runs at once.
+
+    While a message's method runs, its target's other calls, and tasks that use `self`, are paused. So the method must
+    not wait for one of them, as through an event, a semaphore, or an entity that calls back. That wait never ends. Once
+    a call has waited 10 s, the log and `doctor` name the method. Ask and answer by `kv.send` instead.
+
+    An `asyncio.Lock` is the exception. If another call holds it, the method is cancelled at the lock, and runs again
+    each second, ahead of later messages. Take the lock with `async with` before any change, or the message is kept as
+    failed.
+
     Args:
         method: A method of `self`, or of an entity in the same store. It is neither a generator nor `resumable`.
         *args: The method's arguments. They are copied now, and cannot hold an `ObjectRef`.
@@ -472,6 +594,20 @@ class atomic:
     An exception undoes nothing, unless it comes from `send` or `enqueue`. If the commit is rejected, leaving the block
     raises the store's error. If the actor has loaded its state again since the thread or task was started, the block
     raises `Conflict`, and the thread should end.
+
+    A crash ends background work, and no caller learns of it. So note the work in an attribute, and start it again in
+    `__setstate__`. Remove a job from the state only when it is done, or keep the jobs in a queue.
+
+    An `asyncio` task's changes outside a block are committed with the next call, or after a second. Do slow work
+    outside the block.
+
+    - **A task that a method starts** is part of that call until the call returns. After that it is *background work*,
+      which belongs to no call.
+    - **A thread that a sync method waits for**, as in `pool.map`, is part of that call. It can deadlock if it uses
+      `kv.atomic`, `kv.enqueue` or `kv.send`. To use these calls in a thread, await `asyncio.to_thread` in an async
+      method.
+    - **Prefer `asyncio.to_thread`.** With `run_in_executor` or `Thread`, the actor cannot tell which call made a
+      change, so after a crash every open call may raise `kv.Interrupted`.
 
     Example:
         def _poll(self):  # runs in a thread

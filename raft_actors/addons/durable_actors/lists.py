@@ -143,6 +143,9 @@ class List[T](MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
       restart, and may change, if it is a whole item or a table's whole entry, or if another attribute holds it. Every
       call then pays for the items that hold the object.
 
+    `heapq` rejects a `kv.List`. To trim one, write `del self.history[:-20]`, because assigning a slice would leave a
+    plain list.
+
     Example:
         @kv.durable
         class Chat:

@@ -54,6 +54,14 @@ class Table[K, V](MutableMapping[K, V]):
 
     A table or `kv.List` inside an entry causes a warning, because each use pickles it whole.
 
+    If pickling takes over 5 ms in five calls in a row, a warning names the largest attribute. Set that attribute to a
+    `kv.Table` or `kv.List` in `__init__`, and the next start converts the saved dict or list. If another saved object
+    refers to that container, calls raise `DurableActorError` until you convert it in a `migrate=` function.
+
+    Give each entry a deep copy of anything mutable. Constants may be shared freely: numbers, strings, enums, dates, and
+    tuples or frozen dataclasses of them. A variable, a transient attribute, a thread or a task may refer to an entry or
+    a part of it, and its changes are saved. But every call checks such entries, so hold the key instead where you can.
+
     Example:
         @kv.durable
         class Tracker:

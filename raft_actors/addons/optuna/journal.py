@@ -51,6 +51,12 @@ class JournalBackend(BaseJournalBackend):
 
     The journal is the store's queue `optuna/<name>`, with the name URL-quoted. Do not claim or clear its items.
 
+    Each `JournalStorage` keeps its whole journal in memory, so give unrelated studies separate journals. A trial with
+    three parameters takes about 4.5 kB of the quota.
+
+    If a task dies, its trial stays `RUNNING`, as with Optuna's other journals, and the samplers continue without it. If
+    the store's leader dies, tasks wait for the election, and no record is lost or written twice.
+
     Args:
         store: A client of the store.
         name: The journal's name. One journal holds any number of studies, and its readers read them all.

@@ -34,6 +34,42 @@ class Adapter(TaskProcessorAdapter):  # type: ignore[misc]  # Ray has no types
     Serve's `instantiate_adapter_from_config`. The adapter is thread-safe, and connects on first use. The `_sync`
     methods also work on an event loop, but block the loop. Every method that contacts the store may raise
     `UnknownStore` or an `OperationError`.
+
+    Tasks begin after `__init__`, and after `reconfigure` if the deployment has a `user_config`. Serve replaces a
+    replica whose loop for fetching tasks has died. To test without Ray, use the fixture `kv_store`, and
+    `serve.run(Worker.bind(), _local_testing_mode=True)`. `raft-kv queue serve/NAME` counts a queue's tasks. Clearing
+    that queue leaves its tasks "PENDING", so use `cancel_task_sync` instead.
+
+    Without a time limit, a handler that hangs occupies one of its replica's `max_ongoing_requests` slots forever. A
+    time limit or `cancel_task_sync` cancels an async handler. A sync one keeps running, possibly beside its retry, and
+    its result is discarded. If it still runs 10 s after its time limit, Serve replaces its replica, whether or not you
+    have cancelled the task.
+
+    Each argument of a dead letter's handler is a string, cut to about 50,000 characters. Once you have fixed the cause,
+    enqueue a new task with `ast.literal_eval(args)` and `ast.literal_eval(kwargs)`. That works only for plain values
+    that were not cut, so pass other inputs by key or path. Do not resubmit unconditionally, or a task that always fails
+    is repeated forever.
+
+    A dead replica's attempt counts towards `max_retries`, and only one result is stored. What becomes of a task:
+
+    - The replica dies in every attempt: it fails with `TaskFailed`. The last retry runs alone in its replica, so that
+      other tasks do not fail with it.
+    - A submitted write fails, and the handler has not read its future: it is retried, as if the handler had raised that
+      error.
+    - The result cannot be pickled, or exceeds 1 MiB: it fails at once, with `TypeMismatch` or `SizeLimitExceeded`.
+    - The exception cannot be pickled: it fails with a `TaskFailed` that has its text.
+    - No handler has its name, or its arguments cannot be unpickled: it fails with `TaskUnprocessable`. Its dead letter
+      goes to `unprocessable_task_queue_name`, with the arguments name, id, args, message, kwargs.
+    - The store is down, or not started: it waits, or keeps running if it has begun. Enqueueing raises.
+
+    Besides its arguments and result, a pending task takes about 900 bytes of the quota, and an ended one 500. For
+    millions of tasks a day, lower `result_ttl_s`.
+
+    In a full store, enqueueing raises, but the queue still drains. A replica waits for free space for at most
+    `store_full_timeout_s` (60 s), counted from its first rejected result, not for each task. After that, a task whose
+    result does not fit fails with `ResultDropped`. If a failed task's exception and dead letter do not fit, the dead
+    letter is dropped, and the result is a short `TaskFailed`. To lose no result, set `store_full_timeout_s` in
+    `adapter_config` to the time you need to raise the quota.
     """
 
     def __init__(self, config: TaskProcessorConfig) -> None:

@@ -10,6 +10,28 @@ listing of the run's new folders finds those of C libraries. With `batch_writes=
 each operation, so that writing a file and renaming it needs no edit. A profile function counts the real locks that the
 task takes, and the task never waits while it holds one, because a kill would not release it. Unwinding the killed task
 would, but it would also flush its files and run its `finally` blocks, and so hide bugs.
+
+These are the rules for a scenario. Call `sim.outside` before the task begins, or `explore` may miss changes.
+
+Files and SQLite databases that the scenario or its tasks open for writing, rename or remove belong to the outside world
+too, without `sim.outside`. A kill can come before and after each of these operations, and whenever a file grows between
+its opening and the task's next wait or file operation. So a kill can leave a file empty or half written. Between any
+other two writes, such as two commits to SQLite, call `time.sleep(0)`, or `explore` raises `ConfigError`. Each growth is
+one more crash point to try, so keep the files few and small.
+
+`explore` cannot kill a task at a file operation in another thread, under a lock or a semaphore of `threading`, in an
+SQLite transaction, or ever after the task has called `flock` or `lockf`. In these cases, two changes without a wait,
+such as creating a file and filling it, raise `ConfigError`, so move them into a method of an outside object. Do not
+sleep or call the store inside an SQLite transaction, because a simulated kill leaves the database locked, unlike a real
+one.
+
+If a subprocess or a C library such as PyArrow writes a file, `explore` sees that only in a folder that the run has
+created, as with `tempfile.mkdtemp`. There, two changes without a wait raise `ConfigError`. `explore` cannot see a
+server that your code talks to, so let an outside object stand for that. The files of imports and of `logging` do not
+count.
+
+If an outside object is or holds an open file or a database's connection, and there is a task to kill, `explore` raises
+`ConfigError` after its first run. Keep only the path, or let a list or a dict stand for the file or database.
 """
 
 from __future__ import annotations

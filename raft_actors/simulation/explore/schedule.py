@@ -14,6 +14,9 @@ A request takes 10 µs to leave, so a kill can land just before it. Writes that 
 from a second fault-free run, in which each write ends before its task continues. Cutting a batch short would miss a
 later change outside the store. Kills are enumerated to cover every crash point, and alternate with other runs, so other
 findings take at most twice as many runs.
+
+Each line of the user's code gets one kill before any gets another. No kill hits a task that has sent its result. Runs
+with stalls pause up to three tasks, and are skipped unless the scenario has a task and another task or client.
 """
 
 from __future__ import annotations

@@ -5,6 +5,15 @@
     0.214  task-1  jobs.py:17  put('done/1', True) -> 4
 
 It comes from one more run of the shrunk failure. Its times count from the start of the scenario, like those of a list.
+
+How to read a line:
+
+- `put('a', 1) -> 1800000000155016`: the call returned, here with the key's new version.
+- `... begins`: the call is slow, or a fault or a nested call comes before its end. A later line shows its result.
+- `... begins, and never returns`, `... raises Timeout (outcome unknown)`: the write may have taken effect, or may still
+  do so.
+- `enter lock('gpu')`, `exit transaction()`: a `with` block begins or ends.
+- `** is killed`: a fault, at the line where the task was waiting.
 """
 
 from __future__ import annotations

@@ -3,6 +3,15 @@
 Each process has its own `functools.cache`s, and an actor also its own class attributes. Any other change of a variable
 that the tasks' code names, of a task's argument, or of the closure of a task that can be killed, ends a search. With a
 fresh copy, a check of a global list of emails would pass in silence.
+
+Arguments, results, and the closure and globals of a remote function or method are pickled copies, in which NumPy arrays
+are read-only. Without `explore`, all processes share any other variable. A task that starts after `heal` may change its
+closure. Pass a whole object of `sim.outside` to a remote function, because a part of it would be copied.
+
+To share a variable on purpose, pass it or its module to `sim.outside`, and reset it at the scenario's start. `explore`
+watches only the variables that are named in the tasks or in your helper functions that they call. So variables of
+installed packages and the standard library, and those reached through `getattr` or `importlib`, survive a kill without
+an error.
 """
 
 from __future__ import annotations

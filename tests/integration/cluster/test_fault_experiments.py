@@ -21,16 +21,9 @@ from raft_actors.kv.cli.bench_faults import Setup
 from raft_actors.kv.cli.bench_load import PlannedCall
 from raft_actors.kv.cli.main import cli
 from tests.support.cluster.programs import joining_environment
-from tests.support.repository.blocks import FAULTS_PAGE, SWEEP, each_block
+from tests.support.repository.blocks import EXPERIMENTS, SWEEP
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("ray_cluster", "a_real_disk")]
-
-
-def first_cell() -> str:
-    """The lines with which the manual begins its experiments in a notebook."""
-    blocks = each_block(FAULTS_PAGE, "py")
-    (block,) = [each for each in blocks if each.endswith("ray.init()\n")]
-    return block
 
 
 def bench(words: str, tmp_path: Path, exit_code: int = 0) -> tuple[list[dict[str, Any]], analysis.Run, str]:
@@ -141,10 +134,10 @@ def test_the_manuals_program_prints_and_draws_a_sweep(tmp_path: Path) -> None:
 
 @pytest.mark.slow_cluster
 @pytest.mark.parametrize(
-    ("store", "drawn", "expected"),
+    ("name", "drawn", "expected"),
     [
-        ("sizes", "axes.get_lines()[0].get_xdata().tolist()", [100, 10_000, 1_000_000]),
-        ("disks", "[line.get_xdata().tolist() for line in axes.get_lines()[::3]]", [[0, 20, 50]] * 2),
+        ("value_sizes", "axes.get_lines()[0].get_xdata().tolist()", [100, 10_000, 1_000_000]),
+        ("slow_disks", "[line.get_xdata().tolist() for line in axes.get_lines()[::3]]", [[0, 20, 50]] * 2),
         (
             "wan",
             "[line.get_label().split()[1] for line in axes.get_lines() if 'network' in line.get_label()]",
@@ -153,13 +146,10 @@ def test_the_manuals_program_prints_and_draws_a_sweep(tmp_path: Path) -> None:
     ],
     ids=["sizes", "disks", "wan"],
 )
-def test_ten_lines_of_the_manual_draw_their_figure(store: str, drawn: str, expected: object, tmp_path: Path) -> None:
-    blocks = each_block(FAULTS_PAGE, "py")
-    (block,) = [each for each in blocks if f'kv.start("{store}"' in each]
-    assert len([line for line in block.splitlines() if line]) <= 10
-    program = (
-        f"{first_cell()}\n{block}\nimport json, matplotlib.pyplot as plt\naxes = plt.gca()\nprint(json.dumps({drawn}))"
-    )
+def test_ten_lines_of_an_example_draw_their_figure(name: str, drawn: str, expected: object, tmp_path: Path) -> None:
+    example = (EXPERIMENTS / f"{name}.py").read_text()
+    assert len([line for line in example.partition("ray.init()")[2].splitlines() if line]) <= 10
+    program = f"{example}\nimport json\naxes = plt.gca()\nprint(json.dumps({drawn}))"
     environment = joining_environment() | {"RAFT_ACTORS_HOME": str(tmp_path)}
     printed = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=environment, text=True)
     assert json.loads(printed.splitlines()[-1]) == expected

@@ -17,13 +17,14 @@ DURABLE_PAGE = ADDONS / "durable-actors.md"
 ENTITIES_PAGE = ADDONS / "entities.md"
 """On these two pages, the blocks "py", "sh" and "output" are no part of the page's program. They are run by
 test_survives_crashes.py, test_tutorial.py, `make test-pickles` and `make test-libraries`."""
-RULES_PAGE = ADDONS / "durable-rules.md"
-"""Its blocks are tests on a store in memory, which tests/unit/testing/test_plugin.py runs."""
-SERVE_PAGE = ADDONS / "serve-tasks.md"
-"""Run by `make test-libraries`."""
+INTEGRATIONS_PAGE = ADDONS / "integrations.md"
+"""Its blocks "py" and "output" are the program on Ray Serve, which `make test-libraries` runs."""
 FAULTS_PAGE = DOCS / "guide" / "faults.md"
-"""Its blocks "py" and "sh" are separate experiments, which test_fault_experiments.py, test_bench_simulated.py and
-tests/campaigns/laptop.py run."""
+"""Its blocks "sh" run an experiment on a cluster, and tests/campaigns/laptop.py follows them."""
+EXPERIMENTS = DOCS / "examples" / "experiments"
+"""Run by test_fault_experiments.py, test_bench_simulated.py, test_guide.py and tests/campaigns/laptop.py."""
+DURABLE_EXAMPLES = DOCS / "examples" / "durable"
+"""Run by tests/unit/testing/test_plugin.py and `make test-pickles`."""
 DEPLOY_PAGE = DOCS / "operations" / "deploy.md"
 RUN_ELSEWHERE = (
     "analysis.md",
@@ -33,7 +34,7 @@ RUN_ELSEWHERE = (
 )
 """Run by tests/repository/test_analysis_document.py, tests/unit/testing/test_plugin.py and
 tests/unit/simulation/test_guide.py."""
-_GUIDES = sorted([*GUIDE, DEPLOY_PAGE, DURABLE_PAGE, ENTITIES_PAGE, ADDONS / "optuna.md"], key=lambda page: page.name)
+_GUIDES = sorted([*GUIDE, DEPLOY_PAGE, DURABLE_PAGE, ENTITIES_PAGE, INTEGRATIONS_PAGE], key=lambda page: page.name)
 PAGES_ON_RAY = [
     DOCS / "quickstart.md",
     DOCS / "concepts.md",

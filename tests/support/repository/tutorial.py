@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from tests.support.repository.blocks import DURABLE_PAGE, blocks, each_block
+from tests.support.repository.blocks import DURABLE_PAGE, each_block
 
-COMMANDS: Final = blocks(DURABLE_PAGE, "sh").splitlines()
+COMMANDS: Final = each_block(DURABLE_PAGE, "sh")[0].splitlines()
 OUTPUT: Final = each_block(DURABLE_PAGE, "output")[-1]
 
 

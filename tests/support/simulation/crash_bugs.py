@@ -13,7 +13,7 @@ from tests.support.simulation.planted_bugs import Bug, Program, Sim
 
 
 def pay(is_fixed: bool) -> None:
-    """The README's bug."""
+    """A double payment."""
     store = kv.connect("bank", timeout_s=None)
     if is_fixed:
         store.transact(lambda t: t.get("paid") or (t.add(store.counter("payments")), t.put("paid", 1)))
@@ -51,9 +51,9 @@ def _bug(main: Callable[[bool], None]) -> Bug:
     return Bug(Program(partial(paid_once, main, False)), Program(partial(paid_once, main, True)), 1)
 
 
-README_BUGS: Final = {
-    "the README's bug in a task": _bug(pay),
-    "the README's bug in an actor": _bug(partial(in_an_actor, pay, max_restarts=-1, max_task_retries=-1)),
-    "the README's bug in an actor without restarts": _bug(partial(in_an_actor, pay)),
+DOUBLE_PAYMENTS: Final = {
+    "a double payment in a task": _bug(pay),
+    "a double payment in an actor": _bug(partial(in_an_actor, pay, max_restarts=-1, max_task_retries=-1)),
+    "a double payment in an actor without restarts": _bug(partial(in_an_actor, pay)),
 }
-CRASH_BUGS: Final = README_BUGS | {"the README's bug after eight other writes": _bug(pay_late)}
+CRASH_BUGS: Final = DOUBLE_PAYMENTS | {"a double payment after eight other writes": _bug(pay_late)}

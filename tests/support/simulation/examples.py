@@ -16,6 +16,7 @@ PRINTS: Final = {
     "faults.py": "c1: no answer\nc1: the majority\n",
     "jobs.py": "12 jobs were done\n",
     "limiter.py": "6 callers were admitted, at most 2 at a time\n",
+    "persister.py": "resumed b'7'\n",
     "ports.py": "[8000, 8001, 8002]\n8001\n",
     "quota.py": "[True, True, True, False]\n1 free\n",
     "registry.py": "[True, True, True] ['workers/a', 'workers/b', 'workers/c']\n['workers/a', 'workers/c']\n",

@@ -33,7 +33,7 @@ from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.analysis.runs import points_of
 from tests.support.kv.waiters import until
 from tests.support.other_user import NOBODY, needs_other_user
-from tests.support.repository.blocks import FAULTS_PAGE, each_block
+from tests.support.repository.blocks import EXPERIMENTS
 
 pytestmark = pytest.mark.long
 
@@ -78,9 +78,8 @@ def test_seeds_are_pooled_and_each_run_names_the_command_that_repeats_it(tmp_pat
         assert list(printed[name]) == pytest.approx(list(pooled[name]))
     assert "--simulate --seed 4 --seeds 2</code>" in next(tmp_path.glob("runs/*/report.html")).read_text()
 
-    (block,) = [each for each in each_block(FAULTS_PAGE, "py") if "seed-*" in each]
     with chdir(tmp_path):
-        exec(block, {})
+        exec((EXPERIMENTS / "seeds.py").read_text(), {})
     assert points_of(plt.gca().get_lines()[1]) == points_of(figures[0].axes[0].get_lines()[1])
     plt.close()
 

@@ -19,7 +19,7 @@ from raft_actors.simulation.explore import schedule, shrinking
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import first_run
 from raft_actors.simulation.explore.trial import Trial
-from tests.support.simulation.crash_bugs import README_BUGS, paid_once, pay
+from tests.support.simulation.crash_bugs import DOUBLE_PAYMENTS, paid_once, pay
 from tests.support.simulation.no_real_ray import allow_ray_init
 from tests.support.simulation.planted_bugs import Sim
 
@@ -62,13 +62,13 @@ def greeting() -> str:
 
 
 class TestCrashPoints:
-    @pytest.mark.parametrize("name", README_BUGS)
+    @pytest.mark.parametrize("name", DOUBLE_PAYMENTS)
     def test_one_crash_is_found_early_whatever_the_seed(self, name: str) -> None:
         for seed in range(3):
-            assert [each[2] for each in failure_of(README_BUGS[name].wrong.scenario, seed=seed, runs=6).faults] == [
+            assert [each[2] for each in failure_of(DOUBLE_PAYMENTS[name].wrong.scenario, seed=seed, runs=6).faults] == [
                 "kill"
             ]
-        tried = explore(README_BUGS[name].corrected.scenario, members=1, runs=10)
+        tried = explore(DOUBLE_PAYMENTS[name].corrected.scenario, members=1, runs=10)
         assert tried["crash_points_tried"] == tried["crash_points"] > 0
 
     def test_they_lie_on_both_sides_of_a_write_and_before_a_reply(self) -> None:

@@ -14,16 +14,19 @@ import raft_actors
 from raft_actors.simulation.explore import shrinking, story
 from raft_actors.simulation.explore.report import _in_words
 from raft_actors.simulation.explore.trial import Trial
-from tests.support.repository.blocks import DOCS, README, TOUR, blocks, each_block
+from tests.support.repository.blocks import DOCS, EXPERIMENTS, README, TOUR, blocks, each_block
 from tests.support.simulation.no_real_ray import allow_ray_init
 
 pytestmark = [pytest.mark.cpu_only, pytest.mark.long]
 
 SIMULATION = DOCS / "guide" / "simulation.md"
 FINDING_BUGS = DOCS / "guide" / "finding-bugs.md"
-WRONG_TILL, RIGHT_TILL, EMAIL, *OTHER_BUGS = each_block(FINDING_BUGS, "python")
-WRONG_FUNCTIONS, TESTS, RIGHT_FUNCTIONS, WRONG_WORKER, RIGHT_WORKER, BANK = OTHER_BUGS
-TILL_FAILURE, LOG_FAILURE = each_block(FINDING_BUGS, "text")
+PAYMENT, WRONG_TILL, RIGHT_TILL, EMAIL = each_block(FINDING_BUGS, "python")
+PAYMENT_FAILURE, TILL_FAILURE = each_block(FINDING_BUGS, "text")
+LOG, WORKERS, BANK, LOG_FAILURE = (
+    (DOCS / "examples" / "bugs" / name).read_text()
+    for name in ("test_log.py", "test_workers.py", "test_bank.py", "test_log.txt")
+)
 
 
 @pytest.fixture(autouse=True)
@@ -44,10 +47,10 @@ def test_a_pages_experiment_prints_what_it_says(page: Path, capsys: pytest.Captu
 
 
 @pytest.mark.long
-def test_the_readmes_bug_is_found_with_the_lines_that_it_shows() -> None:
+def test_the_double_payment_is_found_with_the_lines_that_the_page_shows() -> None:
     with pytest.raises(raft_actors.Counterexample) as raised:
-        exec(compile(each_block(README, "python")[1], "pay.py", "exec"), {"__name__": "pay"})
-    assert set(each_block(README, "text")[1].splitlines()) <= set(map(str.strip, str(raised.value).splitlines()))
+        exec(compile(PAYMENT, "pay.py", "exec"), {"__name__": "pay"})
+    assert set(PAYMENT_FAILURE.splitlines()) <= set(map(str.strip, str(raised.value).splitlines()))
 
 
 def test_the_programs_print_what_the_page_says(
@@ -74,7 +77,7 @@ def test_each_bug_is_found(test: str, said: str, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(shrinking, "RUNS_MAX", 0)
     monkeypatch.setattr(raft_actors, "explore", partial(raft_actors.explore, check_determinism=False), raising=False)
     with pytest.raises(raft_actors.Counterexample, match=f"(?m){said}"):
-        module_of(WRONG_TILL + EMAIL + WRONG_FUNCTIONS + TESTS + WRONG_WORKER + BANK)[test]()
+        module_of(WRONG_TILL + EMAIL + LOG + WORKERS + BANK)[test]()
 
 
 @pytest.mark.parametrize("output", [TILL_FAILURE, LOG_FAILURE], ids=["till", "log"])
@@ -86,7 +89,7 @@ def test_the_page_describes_its_faults_in_the_words_of_a_failure(output: str) ->
 
 @pytest.mark.parametrize(
     ("code", "output"),
-    [(WRONG_TILL, TILL_FAILURE), (f"{WRONG_FUNCTIONS}\n\n{TESTS}", LOG_FAILURE)],
+    [(WRONG_TILL, TILL_FAILURE), (LOG, LOG_FAILURE)],
     ids=["till", "log"],
 )
 def test_the_pages_faults_give_the_story_that_it_shows(code: str, output: str) -> None:
@@ -102,11 +105,17 @@ def test_the_corrected_programs_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         raft_actors, "explore", partial(raft_actors.explore, runs=5, check_determinism=False), raising=False
     )
-    bank = BANK.replace('json.dumps({"balance": self.balance})', "json.dumps(vars(self))")
     email = EMAIL.replace("@ray.remote", "@ray.remote(max_retries=0)").replace(
         "sim.task(main)", "sim.task(main, at_most_once=True)"
     )
-    on_ray = WRONG_TILL + RIGHT_TILL + email
-    module = module_of(on_ray + WRONG_FUNCTIONS + RIGHT_FUNCTIONS + TESTS + WRONG_WORKER + RIGHT_WORKER + bank)
-    for test in ("test_till", "test_email", "test_retries", "test_lock", "test_workers", "test_bank"):
-        module[test]()
+    module = module_of(WRONG_TILL + RIGHT_TILL + email + LOG + WORKERS + BANK)
+    for test in ("till", "email", "corrected_retries", "corrected_lock", "corrected_workers", "corrected_bank"):
+        module[f"test_{test}"]()
+
+
+def test_faster_heartbeats_do_not_clearly_shorten_the_outage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    table = module_of((EXPERIMENTS / "heartbeats.py").read_text())["table"]
+    gaps = table.groupby("heartbeat_ms")["gap_ms"]
+    assert gaps.min().max() < gaps.max().min(), "the ranges overlap"
+    assert list(table["elections"]) == [2] * 10

@@ -13,7 +13,7 @@ import pytest
 
 from raft_actors.kv import pytest_plugin
 from raft_actors.kv.testing import memory_store
-from tests.support.repository.blocks import DOCS, RULES_PAGE, blocks
+from tests.support.repository.blocks import DOCS, DURABLE_EXAMPLES, blocks
 from tests.support.repository.sources import ROOT
 
 UNTOUCHED = """
@@ -57,7 +57,7 @@ def run_pytest(folder: Path, *arguments: str) -> str:
 
 @pytest.mark.long
 def test_the_guides_tests_pass_and_leave_nothing(tmp_path: Path) -> None:
-    guide, rules = (blocks(page, "python") for page in (DOCS / "guide" / "testing.md", RULES_PAGE))
+    guide, rules = blocks(DOCS / "guide" / "testing.md", "python"), (DURABLE_EXAMPLES / "test_rules.py").read_text()
     for name, text in {"a": rules, "b": guide, "c": AFTERWARDS}.items():
         (tmp_path / f"test_{name}.py").write_text(text)
     assert "16 passed, 1 deselected" in run_pytest(tmp_path, "-k", "not on_ray")

@@ -110,6 +110,11 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
 
     The source's own messages must fit in one commit.
 
+    To take one actor back in time, restore a second store with `raft-kv --name before start --restore-from URI
+    --restore-point TIME`, and copy from there with `raft-kv copy-actor KEY KEY --from-store before`. After a restore,
+    or `raft-kv load` of a dump, each state comes from a single commit. But `load` is not atomic, so do not call an
+    actor until the command has finished.
+
     Args:
         store: A client of the store that gets the copy.
         source: The key of the state to copy, as `list_durable` shows it.

@@ -25,6 +25,13 @@ Further rules of a stream:
 
 Ray drops a repeat's ordinary error like an item, which would look like a normal end. So unless a run is certainly the
 first to send items, its error fails the whole Ray task. A host treats every error of a stream that way.
+
+To find changes, each `yield` pickles the attributes, and every table entry or list item that an open call has read. So
+a chat that reads its history and yields 100 tokens pickles that history 100 times. Store such entries as `bytes`, which
+are not pickled again.
+
+A cancelled stream runs its `finally` blocks, and commits their changes. A `yield` inside `kv.atomic` raises
+`DurableActorError`.
 """
 
 from __future__ import annotations

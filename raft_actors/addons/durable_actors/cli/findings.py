@@ -7,6 +7,17 @@ to the store: their warnings, which release they run, and the messages that have
 A crash loop is a `PROBLEM`, and drops to a `RISK` if the actor is dead, or has not restarted for three minutes. A
 failed load is a `PROBLEM` until a load succeeds, or a `RISK` for a day if the actor is dead. For entities, each host
 reports its last failed load of the past hour, and a message is overdue after a minute.
+
+An actor keeps its last 20 warnings in the store. `raft-kv doctor` reports:
+
+- **A crash loop:** five restarts within ten minutes.
+- **A state that could not be loaded**, until a load succeeds.
+- **A warning about a class**, until you create the actor again. Examples are a call that runs for 10 s without a
+  commit, a thread that outlives its call in a class without `__setstate__`, and a saved `api_key`.
+- **An event**, for an hour after it happens. Examples are answered write-behind calls that may be lost, background
+  changes that were undone, a restored state, and new values of `__init__` that the saved state overrides.
+- **For entities:** dead hosts, failed loads, calls that hang or pile up, and messages that are overdue, failing, or
+  addressed to a collection or method that does not exist.
 """
 
 from __future__ import annotations

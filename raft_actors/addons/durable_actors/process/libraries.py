@@ -8,6 +8,9 @@ There are two such places:
 - A deployment actor is an actor that Ray Serve creates for a deployment. Serve gives it a new name at each update, and
   an actor's state is stored under its name by default. So the new actor would start from an empty state without any
   error, while the old actor still runs (`require_no_deployment_actor`).
+
+`key=` avoids the error in a deployment or a class of `map_batches`, but replicas with the same key replace each other.
+`serve.run` hides these errors, so read `serve.status()`.
 """
 
 from __future__ import annotations

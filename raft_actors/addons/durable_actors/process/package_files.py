@@ -3,6 +3,8 @@
 Ray unpickles an actor's class in the actor's process, and in every process that gets a handle. A durable class refers
 to raft-actors. So the creator stores the package's files on Ray's head, and the first step of the class's pickle
 installs them where they are missing (cluster/shipping/release.py).
+
+So nodes need only Ray. Code that creates the actor or imports `kv` needs the package.
 """
 
 from __future__ import annotations

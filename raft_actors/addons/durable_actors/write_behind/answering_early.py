@@ -22,6 +22,9 @@ a queue item or a message awaits its commit, because a rejection would undo that
 `ChangesLost` reaches the next new call even after a restart. The retry of a committed call is not a new call. A full
 queue normally fails only the call that enqueues. But it also undoes answered calls if background work enqueues, or if a
 method reaches a helper's `kv.enqueue` for the first time in this process.
+
+If an answered call stays uncommitted for `write_behind_s` plus 5 s, new calls wait for its commit, which bounds what a
+crash can lose. A sync actor is pickled in another thread, so `__getstate__` must not use a thread-bound object.
 """
 
 from __future__ import annotations

@@ -56,6 +56,10 @@ class committed:
     `ChangesLost` if the actor has ended, or its state was restored or taken over. The block does not cover the value of
     a pending `ObjectRef`.
 
+    When your script ends, Ray kills its actors without a last commit, so put the script's last calls in such a block.
+    `ray.kill` and a drained node count as crashes too. `exit_actor()` and dropping the last handle commit first, unless
+    the store is down.
+
     Example:
         with kv.committed(counter):
             ray.get([counter.add.remote(word) for word in words])

@@ -33,7 +33,7 @@ from tests.support.addons import task_errors
 from tests.support.cluster.programs import joining_environment
 from tests.support.cluster.world import PATIENCE_S, eventually, kill_process, shutting_down
 from tests.support.process_threads import end_loop
-from tests.support.repository.blocks import SERVE_PAGE, blocks
+from tests.support.repository.blocks import INTEGRATIONS_PAGE, blocks
 
 pytestmark = [pytest.mark.libraries, pytest.mark.cluster, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray")]
 
@@ -418,7 +418,7 @@ def test_serves_local_testing_mode_runs_tasks_on_a_store_in_memory(kv_store: kv.
 
 def test_the_guides_page_prints_what_it_shows(whole_ray: None, tmp_path: Path) -> None:
     program = tmp_path / "page.py"
-    program.write_text(f"import ray\nray.init(log_to_driver=False)\n{blocks(SERVE_PAGE, 'python')}")
+    program.write_text(f"import ray\nray.init(log_to_driver=False)\n{blocks(INTEGRATIONS_PAGE, 'py')}")
     with shutting_down("tutorial"):
         done = subprocess.run(
             [sys.executable, program],
@@ -429,4 +429,4 @@ def test_the_guides_page_prints_what_it_shows(whole_ray: None, tmp_path: Path) -
             check=False,
         )
     printed = [line for line in done.stdout.splitlines() if "(raylet)" not in line]
-    assert printed == blocks(SERVE_PAGE, "text").splitlines(), done.stderr
+    assert printed == blocks(INTEGRATIONS_PAGE, "output").splitlines(), done.stderr

@@ -1,4 +1,4 @@
-"""Agent libraries' objects that cause a warning, and the recipes of docs/addons/entities.md. No model is real."""
+"""Agent libraries' objects that cause a warning, and the recipes of docs/examples/durable. No model is real."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raft_actors import kv
 from raft_actors.addons.durable_actors.process import advice
 from raft_actors.kv.testing import ManualClock
 from tests.support.addons.boxes import box
-from tests.support.repository.blocks import ENTITIES_PAGE, each_block
+from tests.support.repository.blocks import DURABLE_EXAMPLES
 
 pytestmark = [pytest.mark.libraries, pytest.mark.usefixtures("kv_store"), pytest.mark.filterwarnings("ignore")]
 agents = pytest.importorskip("agents")
@@ -24,7 +24,8 @@ langchain_tools = pytest.importorskip("langchain_core.tools")
 llama_memory = pytest.importorskip("llama_index.core.memory")
 llama_llms = pytest.importorskip("llama_index.core.llms")
 
-SDK_RECIPE, GRAPH_RECIPE = each_block(ENTITIES_PAGE, "py")
+SDK_RECIPE = (DURABLE_EXAMPLES / "with_openai_agents.py").read_text()
+GRAPH_RECIPE = (DURABLE_EXAMPLES / "with_langgraph.py").read_text()
 REFUNDS: list[int] = []
 
 

@@ -32,7 +32,6 @@ from raft_actors.kv.pickling import pickles, type_rules
 from raft_actors.kv.protocol import values
 from tests.support.addons.boxes import Sketch, box
 from tests.support.addons.durable import DurableRig, passes
-from tests.support.repository.blocks import DOCS, each_block
 
 pytestmark = pytest.mark.usefixtures("rig", "own_type_rules")
 
@@ -351,9 +350,16 @@ def test_a_rule_saves_what_the_own_pickle_loses(save: Save, cls: Any) -> None:
     assert (first.counts, second) == ([1], first)
 
 
-def test_the_example_of_the_manual_runs(store: kv.Client) -> None:
-    [program] = [each for each in each_block(DOCS / "guide" / "keys.md", "python") if "TypeRule" in each]
-    exec(program, {"__name__": "example", "kv": kv, "store": store})
+def test_a_rule_saves_what_the_classs_own_pickle_forgets(store: kv.Client) -> None:
+    class Sketch:
+        def __init__(self, counts: Any = ()) -> None:
+            self.counts = list(counts)
+
+        def __reduce__(self) -> Any:
+            return Sketch, ()
+
+    kv.register_types(kv.TypeRule(Sketch, save=lambda sketch: sketch.counts, load=Sketch))
+    store.put("sketch", Sketch([1, 2]))
     assert store.get("sketch").counts == [1, 2]
 
 

@@ -73,6 +73,64 @@ def entities(
 
     Unlike in a durable actor, sync methods run in changing threads, one call at a time for each entity.
 
+    **Deactivation.** A host deactivates an idle entity by dropping its object. The next `.remote()` call loads a new
+    one, but a callback such as `future.add_done_callback(self.finish)` still refers to the old object, and raises
+    `DurableActorError`. Await the future in a method instead, which keeps the entity active.
+
+    `__ray_shutdown__` runs at a deactivation, and also at a deletion, a deployment or `stop()`, and after a rejected
+    commit or a failed load, but not in a killed host. It cannot use `kv.send` or `kv.atomic`, and its exception is only
+    logged.
+
+    **Deployments.** Until an entity has moved to a new host, its messages wait, and its new calls depend on what is
+    unfinished:
+
+    - With a running sync call, they wait.
+    - With an async call from before the deployment, they run on the old class if it has the method, because the
+      unfinished call may be waiting for them.
+    - With a pending `ObjectRef` in an attribute, they also run on the old class, because the ref's task may call the
+      entity.
+
+    At a forced move, a sync method's thread cannot be stopped, but saves nothing more. With a timeout of None, an
+    entity that always has a pending `ObjectRef` never moves.
+
+    A restarted host imports your modules again, with any edits. If the class then has another `version=` or `store=`,
+    the host loads no entity until you deploy. Its messages wait, and its calls and `raft-kv doctor` say why.
+
+    **Placement.** By default, hosts run round-robin on the nodes of the store's members, so the autoscaler can remove
+    all other nodes. If a host uses much memory, Ray's memory monitor may kill the member on its node. So for large
+    entities, pass `ray_actor_options` with `memory` or `label_selector` to `kv.entities`. Ray then chooses or launches
+    the nodes.
+
+    If the hosts have not started after `start_timeout_s` (default 120 s), the error says what each host needs. If the
+    old and new hosts of a deployment do not fit at once, call the collection's `stop()` first.
+
+    When Ray drains a host's node, new hosts replace all the old ones, as in a deployment. No call fails if each call
+    and each pending `ObjectRef` takes under half of `graceful_shutdown_timeout_s`, and under half of the time that the
+    node has left when the new hosts start. If there are no resources for new hosts, Ray restarts the old host elsewhere
+    after its node stops.
+
+    **Size.** An entity above about 2 KiB is stored compressed. The quota counts the compressed size, so only `live_max`
+    bounds the memory of a host. Because of the compression, changing random rows of a large table, or rewriting a large
+    integer array, takes several times as much CPU time as in a durable actor. Keep such data in a durable actor.
+
+    **Failures.**
+
+    - `__init__` or a migration raises: that entity's calls raise, and `doctor` names the cause.
+    - A host keeps dying while the same entity runs: usually after the fourth death, that entity's calls raise for ten
+      minutes, or until you deploy or delete the entity. The host's other entities continue.
+    - A call or retry begins over nine minutes after `.remote()`: it may raise `kv.Interrupted`, and an earlier attempt
+      may have taken effect. If an `ObjectRef` argument can take that long, `ray.wait` for it before the call.
+    - A call hangs: `doctor` names the entity after a minute, unless the method is resumable. A deletion, `stop()` or a
+      forced move ends the call.
+    - Calls pile up: `doctor` names an entity with over 1,000 unfinished calls. `max_pending_calls` bounds each caller's
+      calls, but not messages.
+    - An entity calls `exit_actor()`: it gets `DurableActorError`, and the host continues.
+    - `ray.kill` ends a host: `doctor` names it, and `kv.entities` with the deployed class and options starts it again.
+    - A host dies or is replaced: its entities lose their background work, and stay inactive until a call or message.
+      Use timers.
+    - The store is down: a call of an inactive entity raises after the class's `timeout_s`, but a resumable call waits.
+      Until the entity has committed in its current host, any store error has `outcome="unknown"`.
+
     Args:
         durable_class: A class with `@kv.durable`, and without `@ray.remote`.
         name: The collection's name in the class's store. It has no "/".

@@ -235,6 +235,15 @@ class Entities(CollectionHandle):
         the metrics, and other callers are served between commits. Up to 64 entities share a Ray call, so a row that
         hangs holds up their further rows, and your later calls of them.
 
+        In an Arrow batch of Ray Data, a null arrives as None, and an error names the row's position in its batch. The
+        rows of different tasks are not ordered. A repeated row of a `once` method returns its first result if that is
+        still stored, and otherwise raises `Interrupted`. Passing `return_exceptions=True` for that is safe only for a
+        rerun within 24 hours of the id's dropping out of the last `keep_calls`.
+
+        With a UUID as its id and a number as its result, a remembered row takes about 110 bytes of the quota if 25 rows
+        share a commit, and 370 bytes in a commit of its own. Each commit takes up to about 500 bytes more, which expire
+        after ten minutes.
+
         Args:
             method: The name of a method that is no generator.
             ids: The entity of each row: a list, an array or a pandas column of str.
@@ -354,6 +363,9 @@ class Entities(CollectionHandle):
         does every further call of that method. Their messages to others are still sent. A read is answered from the
         state that is about to go, even if it leaves a change to a background task. The deleting call must not wait for
         a message, and raises `Interrupted` if its host dies between the commit and the answer.
+
+        To delete another entity from a method, send it a message that makes it delete itself. If a method called
+        `delete` on it directly, a retry of that method could delete it again, after another call has created it anew.
 
         Args:
             entity_id: The entity's id.

@@ -6,6 +6,9 @@ Every call compares all items, nested ones too.
 
 Entities share their class, and so one `ClassContainers`. A change in a step of any of them is rejected by the next
 check, which may be another entity's. While an entity starts, nobody can tell whose change it is, so it is only logged.
+
+The containers are lists, dicts, sets, deques and bytearrays. To exempt a cache or a large constant, list it in
+`transient=`. A start warns of a container above 256 KiB, which entities do not check.
 """
 
 from __future__ import annotations

@@ -21,6 +21,14 @@ A task or future keeps its outcome if a commit has saved that, and otherwise loa
 
 A crash ends the children whose handles callers have. Suppose that an actor lends children from a list: a restart fills
 the list again, and a caller may then give a dead child back.
+
+Because `__init__` makes the pool again, a restart undoes a method's `self.pool = ThreadPoolExecutor(8)`.
+
+- **A child actor starts empty** after its parent's restart, unless it is durable with a `key=`. A *child* is an
+  unnamed, undetached actor that the durable actor created. To remember one child of a list, save its index, because
+  `self.best = self.workers[2]` raises `TypeMismatch`.
+- **A named actor that `__init__` creates** ends with its creator too, unless it is detached. Create a detached one with
+  `get_if_exists=True`, or the restart fails.
 """
 
 from __future__ import annotations

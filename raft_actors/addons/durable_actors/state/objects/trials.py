@@ -19,6 +19,9 @@ The use of a placeholder ends that `__setstate__`, so a mistake further down sho
 The user's code must let the placeholder's `TypeError` pass, because any other error rejects the value. A placeholder
 notices `isinstance`, `==` and a dict lookup, but not `type()`, `id()` or `is`. Of an object that a placeholder
 replaces, only the contents are checked. The slower unpickler makes it worthwhile to keep large data in a `kv.Table`.
+
+If a saved value has its own `__setstate__` or `__hash__`, each call that changes the value also loads a copy on trial.
+Such methods therefore run often, and should not touch globals or files.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ The same pass warns of a global object that a load would replace by a copy, such
 (module_globals.py).
 
 A new class in the state causes a check too. The smallest attributes are checked first, and each class is reported once.
+
+The check loads a copy of up to 16 MiB of the state, and misses losses in private attributes and extension types. The
+cure for a loss is a type rule, in `@kv.durable(types=[rule])`.
 """
 
 from __future__ import annotations

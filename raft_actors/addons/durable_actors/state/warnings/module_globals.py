@@ -7,6 +7,8 @@ There are two kinds:
 - **A marker**, such as a module's `MISSING = object()`. After a restart, `self.value is MISSING` is false.
 
 losses.py asks `describe` about each object of the state, and logs the matching text of `WARNINGS`.
+
+A saved function of a script also keeps its old code and copies of its globals, without a warning.
 """
 
 from __future__ import annotations
