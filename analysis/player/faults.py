@@ -65,7 +65,7 @@ def cut_links(rule: Mapping[str, Any], members: Sequence[int]) -> list[CutLink]:
 def _cuts(rule: Mapping[str, Any], src: int, dst: int) -> bool:
     match rule["kind"]:
         case "cut":
-            return rule.get("src", src) == src and rule.get("dst", dst) == dst
+            return (rule.get("src", src), rule.get("dst", dst)) == (src, dst)
         case "isolate":
             return rule["node"] in (src, dst)
         case "partition":

@@ -68,7 +68,10 @@ def log_versions(rows: pd.DataFrame, start_ns: int, end_ns: int) -> Iterator[Log
     if listings.empty:
         return
     begin = listings.index[max(0, (listings["t_change"] <= start_ns).sum() - 1)]
-    listed = {number: MemberLog(*map(int, indexes)) for number, *indexes in listings[_LISTED].itertuples()}
+    listed = {
+        number: MemberLog(int(first), int(last), int(synced), int(commit))
+        for number, first, last, synced, commit in listings[_LISTED].itertuples()
+    }
     log = listed[begin]
     changes = rows.loc[begin:, ["t_change", "kind", "first_index", "last_index", "term"]].astype(object)
     for number, at_ns, *change in changes.itertuples():
