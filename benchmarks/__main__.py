@@ -274,10 +274,10 @@ def explore(
 @main.command(cls=Question)
 @click.option("--seed", default=1000, show_default=True, help="The first seed.")
 @click.option("--seeds", default=10, show_default=True, type=click.IntRange(1))
-@click.option("--clean-runs", default=300, show_default=True, type=click.IntRange(1), help="Of each safe rule.")
+@click.option("--clean-runs", default=75, show_default=True, type=click.IntRange(1), help="Of each safe rule.")
 @_record_option
 def rules(*, seed: int, seeds: int, clean_runs: int, record: Path | None) -> None:
-    """How soon `explore` finds unsafe rules of Raft, and its false alarms with safe ones; about 15 minutes."""
+    """How soon `explore` finds unsafe rules of Raft, and its false alarms with safe ones; about 4 minutes."""
     _report("rules", list(run_rules(range(seed, seed + seeds), clean_runs, _say)), record)
 
 
