@@ -122,6 +122,8 @@ def _values(classes: dict[str, type]) -> list[Any]:
         make("AsyncEntities", make("Entities", "jobs", "chat"))
     if "Durations" in classes:  # since 2.3
         make("Durations", link_ms=(10, 15))
+    if "Rules" in classes:  # since 4.1
+        make("Rules")
     make("BarrierResult", 1, 2)
     make("Change", "key", "put", [1], 8, 7, True)
     make("Committed", failed=None, versions={"key": 8})

@@ -272,7 +272,7 @@ class TestExplore:
         monkeypatch.chdir(tmp_path)
         replay = eval(caught.value.message.partition("and call ")[2].splitlines()[0], {"error": caught.value})
         assert replay.at_s == pytest.approx(analysis.check_raft(caught.value.run).violations[0].at_ns / 1e9, abs=1e-6)
-        assert "leader completeness" in (tmp_path / "violation.html").read_text()
+        assert "which member 0 committed" in (tmp_path / "violation.html").read_text()
 
     @pytest.mark.long
     @pytest.mark.parametrize("name", SAFE)
