@@ -29,7 +29,7 @@ def context(monkeypatch: pytest.MonkeyPatch) -> Iterator[Context]:
     monkeypatch.setattr(actor_module.Watchdog, "run", do_nothing)  # the fake peer expects one connection
     monkeypatch.setattr(actor_module.PeerEnd, "know_others_for_ever", do_nothing)
     monkeypatch.setattr(actor_module.PeerEnd, "watch", lambda _, *watched: context.watched.append(watched[:2]))
-    monkeypatch.setattr(actor_module, "allow_many_connections", lambda: None)
+    monkeypatch.setattr(actor_module, "allow_open_files", lambda _: None)
     monkeypatch.setattr(actor_module, "BEGIN_TIMES", 0)  # no thread is left behind
     # a real freeze or unfreeze would affect all of pytest's objects
     monkeypatch.setattr(actor_module, "freeze_old_objects", lambda: None)

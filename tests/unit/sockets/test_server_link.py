@@ -24,7 +24,7 @@ import pytest
 
 from raft_actors.client.direct import REQUEST_BYTES_MAX
 from raft_actors.client.route import FIRST_LOSS_MS
-from raft_actors.common.system import bind
+from raft_actors.common.system import allow_open_files, bind
 from raft_actors.protocol.frames import FrameReader, IpcKind, encode_frame
 from raft_actors.sockets import client_listener, connections, server_link
 from raft_actors.sockets.client_listener import CALLS_MAX, ClientListener
@@ -224,7 +224,7 @@ class TestConnecting:
         limits, port, opened = resource.getrlimit(resource.RLIMIT_NOFILE), server.address.port, []
         resource.setrlimit(resource.RLIMIT_NOFILE, (1024, limits[1]))
         try:
-            client_listener.allow_many_connections()
+            allow_open_files(client_listener.DESCRIPTORS)
             for number in range(1000):
                 opened.append(connections.connect_to_port(port, LONG_S))
                 opened[-1].shake_hands(LONG_S)
