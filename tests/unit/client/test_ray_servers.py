@@ -343,6 +343,15 @@ class TestSockets:
                 assert second.begin(FIRST, "submit", b"", lambda _: None)
             wait_for(lambda: found.link)
 
+    def test_a_near_server_is_asked_again_after_a_failed_connection(
+        self, ray: FakeRay, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """It may be a follower, which gets no calls, but has the only socket for the writes at exit."""
+        address = ray.actors[NAME].client_address.answer = address_named("busy")
+        monkeypatch.setattr(ray_servers, "ServerLink", mock.Mock(side_effect=[BlockingIOError, Link(address)]))
+        with closing(RayServers("g", CallRecords("me", NullRecorder()))) as servers:
+            wait_for(lambda: server(servers).link)
+
     def test_a_server_without_a_socket_is_asked_again_soon(self, ray: FakeRay, servers: RayServers) -> None:
         """Its port opens a second after its start."""
         first = server(servers)
