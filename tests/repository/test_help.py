@@ -19,7 +19,8 @@ FACTORS = {"": 1, "ms": 1, "KiB": 2**10, "GiB": 2**30, "MiB": 2**20}
     "public", [raft_actors, kv, kv.admin, kv.types, analysis, kv.Client], ids=lambda public: public.__name__
 )
 def test_help_lists_names_that_exist(public: Any) -> None:
-    items = re.findall(r"^- .*(?:\n  .*)*", inspect.getdoc(public) or "", re.MULTILINE)
+    lists = re.findall(r"(?:^- .*\n?(?:  .*\n?)*)+", inspect.getdoc(public) or "", re.MULTILINE)
+    items = lists[:1] if inspect.isclass(public) else lists  # only a class's first list is the index of its methods
     names = set(re.findall(r"`(\w+)`", " ".join(items))) - {"outcome", "retryable", "faults"}  # not exported
     assert len(names) > 5
     assert not {name for name in names if not hasattr(public, name)}

@@ -154,8 +154,7 @@ __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
     "backend_of_client",  # objects, timers and hosts end with it
     "backend_named",  # an object has its store's name before it has a client
     "is_same_store",  # two names may mean one store
-    "time_of_day_ms",  # timers follow the backend's clock
-    "time_of_day_s",  # and so do the times of commits
+    "time_of_day_ms",  # timers and the times of commits follow the backend's clock
 ]  # fmt: skip
 
 # -- how the client is set up -----------------------------------------------------------------------------------------
@@ -223,11 +222,6 @@ def backend_of_client(store: Client) -> StoreBackend:
 def time_of_day_ms(store: Client) -> int:
     """Returns the milliseconds since 1970."""
     return store._endpoint.backend.time_of_day_ms()
-
-
-def time_of_day_s(store: Client) -> int:
-    """Returns the whole seconds since 1970."""
-    return time_of_day_ms(store) // 1000
 
 
 # -- writes -----------------------------------------------------------------------------------------------------------

@@ -72,7 +72,7 @@ from raft_actors.addons.durable_actors.store import (
     add_changes,
     read_at_one_moment,
     read_expiries_ms,
-    time_of_day_s,
+    time_of_day_ms,
 )
 from raft_actors.common.checks import checked
 from raft_actors.errors import NotFound, OperationError
@@ -360,7 +360,7 @@ class _Copy(OutsideWriter):
         instance whose commit got no answer could mistake this write for that commit, and continue on the old state."""
         if self.head is None:
             return {}
-        return {self.keys.head: head_from_outside(self.head, RELEASED, time_of_day_s(self._store))}
+        return {self.keys.head: head_from_outside(self.head, RELEASED, time_of_day_ms(self._store) // 1000)}
 
     def _remove_unused(self) -> None:
         """Removes the subtrees that the manifest does not name."""

@@ -58,7 +58,7 @@ from raft_actors.addons.durable_actors.monitoring.measuring import CommitMeasure
 from raft_actors.addons.durable_actors.records import RecordedEnding
 from raft_actors.addons.durable_actors.scheduling.endings import BodyEnding
 from raft_actors.addons.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, open_all
-from raft_actors.addons.durable_actors.store import EncodedCommit, time_of_day_s
+from raft_actors.addons.durable_actors.store import EncodedCommit, time_of_day_ms
 from raft_actors.errors import OperationError, UnknownStore
 from raft_actors.kv.errors import StoreFull
 
@@ -491,7 +491,7 @@ class Committer:
     ) -> tuple[Changes, list[Outgoing], dict[str, RecordedEnding]]:
         """Returns the merged changes, outgoing writes and endings of a commit that begins now. The changes are by
         *path*: the key without its prefix. Also sets the times that the commit writes into the head (../head.py)."""
-        self.current.committed_s = time_of_day_s(self.current.store)
+        self.current.committed_s = time_of_day_ms(self.current.store) // 1000
         if any(checkpoint.counts_as_change for checkpoint in checkpoints):
             self.current.changed_s = self.current.committed_s
         changes: Changes = {}

@@ -32,7 +32,7 @@ from raft_actors.addons.durable_actors.store import (
     add_conditions,
     allow_overdraft,
     read_together,
-    time_of_day_s,
+    time_of_day_ms,
     timeout_of,
     unreserved,
 )
@@ -124,7 +124,7 @@ class OutsideWriter:
         lease."""
         if self.head is None:
             return
-        mark = {self.keys.head: head_from_outside(self.head, MARKED, time_of_day_s(self._store))}
+        mark = {self.keys.head: head_from_outside(self.head, MARKED, time_of_day_ms(self._store) // 1000)}
         with self.transaction() as transaction:
             # The mark may exceed the quota, because a deletion must work in a full store.
             allow_overdraft(transaction)  # a head of release 1.0.0, or a damaged one, is shorter than its mark

@@ -69,7 +69,7 @@ from raft_actors.addons.durable_actors.store import (
     Versioned,
     decode_listed,
     key_bytes_max,
-    time_of_day_s,
+    time_of_day_ms,
 )
 from raft_actors.errors import GenerationChanged
 
@@ -144,7 +144,7 @@ class Loader:
             head_version = 0 if head is None else head.version
         owner = None if head is None else ActorHead.decode(head)
         if owner is None or manifest is None:  # no earlier times to keep
-            committed_s = changed_s = time_of_day_s(self.current.store)
+            committed_s = changed_s = time_of_day_ms(self.current.store) // 1000
         else:
             committed_s = owner.committed_s
             changed_s = owner.changed_s
