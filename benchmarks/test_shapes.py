@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import pickle
 import secrets
 import socket
 import time
@@ -19,6 +20,7 @@ from benchmarks.shapes.side import KINDS, Turn, by_kind, cpu_s, summary
 from benchmarks.shapes.turns import Contender, Size, measure
 from raft_actors.core.types import MemberId
 from raft_actors.network.names import server_name
+from raft_actors.sockets.handshakes import LocalAddress, ServerAddress
 from tests.support.checkouts import BASE, HERE
 
 
@@ -98,11 +100,14 @@ def test_each_coroutine_calls_with_keys_of_its_own() -> None:
 def test_only_a_far_server_is_out_of_reach(monkeypatch: pytest.MonkeyPatch, is_far_server: bool) -> None:
     assert server_name("far", MemberId(0)).startswith(far.FAR_SERVER)
     monkeypatch.setattr(far, "is_far_server", lambda: is_far_server)
+    monkeypatch.setattr(ServerAddress, "__getnewargs__", ServerAddress.__getnewargs__)  # restored afterwards
     address = f"\0{secrets.token_hex(8)}"
     with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as caller:
         far.bind(listener, address)
         listener.listen()
         assert (caller.connect_ex(address) != 0) == is_far_server
+    reported = pickle.loads(pickle.dumps(ServerAddress("node", "host", LocalAddress.draw(), None)))
+    assert (reported.seen_from("node", "host").local is None) == is_far_server
 
 
 @pytest.mark.parametrize(("quota_bytes", "cpu_ms", "verdict"), [(80, 9, "aim"), (100, 13, "must"), (120, 14, "MISSED")])

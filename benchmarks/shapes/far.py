@@ -22,9 +22,17 @@ def is_far_server() -> bool:
     return context.get_actor_id() is not None and (context.get_actor_name() or "").startswith(FAR_SERVER)
 
 
+def claim_another_node() -> None:
+    """Makes this server pickle its address with another node than its callers'. Release 4.0 names no node."""
+    if (module := sys.modules.get("raft_actors.sockets.handshakes")) is not None:
+        module.ServerAddress.__getnewargs__ = lambda address: ("far", "far", address.local, address.port)
+
+
 def bind(self: socket.socket, address: Any) -> None:
     """Replaces `socket.socket.bind`."""
     is_moved = isinstance(address, str) and address.startswith("\0") and is_far_server()
+    if is_moved:
+        claim_another_node()
     super(socket.socket, self).bind(f"{address}-far" if is_moved else address)
 
 

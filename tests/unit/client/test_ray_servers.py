@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import closing
@@ -351,6 +352,16 @@ class TestSockets:
         monkeypatch.setattr(ray_servers, "ServerLink", mock.Mock(side_effect=[BlockingIOError, Link(address)]))
         with closing(RayServers("g", CallRecords("me", NullRecorder()))) as servers:
             wait_for(lambda: server(servers).link)
+
+    def test_a_client_that_was_idle_asks_for_an_untried_port_at_once(self, servers: RayServers) -> None:
+        found = server(servers)
+        found.handle.client_address.answer = address_named("")._replace(port=PortAddress("host", 1, Secret()))
+        wait_for(lambda: found._has_untried_port)
+        with mock.patch.object(found._backoff, "next_pause", return_value=10 * LONG_S):
+            wait_for(lambda: found.ask_at_s > time.monotonic() + 4 * LONG_S)
+            for _ in range(ray_servers.CONNECT_AFTER_CALLS):
+                assert servers.begin(FIRST, "submit", b"", lambda _: None)
+            wait_for(lambda: found.link)
 
     def test_a_server_without_a_socket_is_asked_again_soon(self, ray: FakeRay, servers: RayServers) -> None:
         """Its port opens a second after its start."""
