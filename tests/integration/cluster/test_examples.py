@@ -23,6 +23,7 @@ from tests.support.repository.blocks import (
     README,
     SWEEP,
     blocks,
+    each_block,
 )
 from tests.support.simulation.examples import PRINTS
 
@@ -75,19 +76,13 @@ def test_the_first_program_prints_what_its_page_says(runs: int, tmp_path: Path, 
         assert printed_by(program, environment) == expected
 
 
-@pytest.mark.slow_cluster
-def test_each_step_of_the_readmes_experiment_can_be_a_script(tmp_path: Path, environment: dict[str, str]) -> None:
-    imports, *steps = filter(None, blocks(README, "py").splitlines())
-    on_ray = [step for step in steps if "analysis." not in step]
-    program = tmp_path / "step.py"
-    for step in on_ray:
-        program.write_text(f"import ray\n{imports}\nray.init()\n{step}")
-        printed_by(program, environment)
-    program.write_text("\n".join([imports, *steps[len(on_ray) :]]))
-    _header, without_drops, with_drops = printed_by(program, environment).splitlines()
-    assert "drop" in with_drops
-    assert "drop" not in without_drops
-    assert (tmp_path / "sweep.png").stat().st_size > 10_000
+def test_the_readmes_program_runs_as_pasted(tmp_path: Path, environment: dict[str, str]) -> None:
+    (program := tmp_path / "pasted.py").write_text(blocks(README, "python"))
+    header, *rows = printed_by(program, environment).splitlines()
+    shown_header, *shown_rows = each_block(README, "text")[-1].splitlines()
+    assert header.split() == shown_header.split()
+    assert [row.split()[:-3] for row in rows] == [row.split()[:-3] for row in shown_rows]
+    assert all(float(cell) > 0 for row in rows for cell in row.split()[-3:])
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The simulations of the README, the tour and the guide print what they say, and find their bugs."""
+"""The simulations of the tour and the guide print what they say, and find their bugs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import raft_actors
 from raft_actors.simulation.explore import shrinking, story
 from raft_actors.simulation.explore.report import _in_words
 from raft_actors.simulation.explore.trial import Trial
-from tests.support.repository.blocks import DOCS, EXPERIMENTS, README, TOUR, blocks, each_block
+from tests.support.repository.blocks import DOCS, EXPERIMENTS, TOUR, blocks, each_block
 from tests.support.simulation.no_real_ray import allow_ray_init
 
 pytestmark = [pytest.mark.cpu_only, pytest.mark.long]
@@ -40,10 +40,9 @@ def module_of(code: str) -> dict[str, Any]:
     return module
 
 
-@pytest.mark.parametrize("page", [README, TOUR], ids=["README", "tour"])
-def test_a_pages_experiment_prints_what_it_says(page: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    exec(each_block(page, "python")[0], {})
-    assert capsys.readouterr().out == each_block(page, "text")[0]
+def test_the_tours_experiment_prints_what_it_says(capsys: pytest.CaptureFixture[str]) -> None:
+    exec(each_block(TOUR, "python")[0], {})
+    assert capsys.readouterr().out == each_block(TOUR, "text")[0]
 
 
 @pytest.mark.long

@@ -23,7 +23,7 @@ from raft_actors.addons.durable_actors.commit.staging import StagingArea
 from raft_actors.addons.durable_actors.entities.caller import data_frame
 from raft_actors.addons.durable_actors.layout import ActorKeys
 from raft_actors.addons.durable_actors.state.changes.fingerprints import fingerprint
-from raft_actors.addons.durable_actors.store import time_of_day_s, unreserved
+from raft_actors.addons.durable_actors.store import time_of_day_ms, unreserved
 from raft_actors.cluster.caller import progress
 from raft_actors.errors import Timeout
 from raft_actors.kv.errors import AnswerMalformed, HistoryGone
@@ -66,7 +66,7 @@ def put(chat: Entities, *ids: str, **attributes: Any) -> None:
 
 
 def now(store: kv.Client) -> datetime:
-    return datetime.fromtimestamp(time_of_day_s(store), UTC)
+    return datetime.fromtimestamp(time_of_day_ms(store) // 1000, UTC)
 
 
 def subtree_of(store: kv.Client, entity_id: str) -> tuple[ActorKeys, str]:

@@ -196,7 +196,7 @@ def world(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
         monkeypatch.setattr(module, "time", world)
     monkeypatch.setattr(shared_services, "time_of_day_ms", lambda _: int(1000 * world.time()))
     for module in (committer, loading, starting):
-        monkeypatch.setattr(module, "time_of_day_s", lambda _: int(world.time()))
+        monkeypatch.setattr(module, "time_of_day_ms", lambda _: int(world.time() * 1000))
     GATE.clear()
     yield world
     GATE.set()

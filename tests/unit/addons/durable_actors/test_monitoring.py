@@ -37,7 +37,7 @@ from raft_actors.addons.durable_actors.monitoring.metrics import ACTOR_METRICS, 
 from raft_actors.addons.durable_actors.monitoring.notes import NotesWriter
 from raft_actors.addons.durable_actors.process import advice
 from raft_actors.addons.durable_actors.start.crashes import CrashHistory
-from raft_actors.addons.durable_actors.store import measure, time_of_day_s, unreserved
+from raft_actors.addons.durable_actors.store import measure, time_of_day_ms, unreserved
 from raft_actors.backends import RAY
 from raft_actors.cluster import start_reports
 from raft_actors.cluster.keeper.metrics import restart_samples
@@ -128,7 +128,7 @@ class TestTheListing:
         shelf = Shelf()
         rig.clock.advance(100)
         shelf.set(count=1)
-        committed_s = time_of_day_s(store)
+        committed_s = time_of_day_ms(store) // 1000
         rig.clock.advance(100)
         rig.writes += [full, full]  # the second try asks for the overdraft
         with pytest.raises(kv.StoreFull):
