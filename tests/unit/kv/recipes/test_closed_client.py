@@ -18,7 +18,6 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
-from raft_actors.common.clock import REAL
 from raft_actors.kv.recipes import rate_limiter
 from raft_actors.kv.recipes.watch_hub import hub_of
 from tests.support.kv.apis import Api
@@ -121,7 +120,7 @@ def test_a_rate_limiter_call_queued_behind_another_client_ends_on_close(store: k
     first = in_background(other.rate_limiter("x").take)
     until(lambda: any(takers.backlog for takers in list(rate_limiter._takers.values())))
     second = in_background(store.rate_limiter("x").take)
-    until(lambda: len(rate_limiter._takers[(REAL, "test"), "x"]._takers) == 2)
+    until(lambda: len(rate_limiter._takers[store._calls.store_key, "x"]._takers) == 2)
     store.close()
     assert isinstance(second.exception(LONG_S), kv.errors.ClientClosed)
     other.close()

@@ -16,7 +16,6 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.common.clock import REAL
 from raft_actors.kv import client
 from raft_actors.kv.recipes import rate_limiter
 from tests.support import error_cases
@@ -33,8 +32,8 @@ def eager(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def waiting() -> list[rate_limiter._Taker]:
-    takers = rate_limiter._takers.get(((REAL, "test"), "x"))
-    return [] if takers is None else [taker for taker in list(takers._takers) if taker.has_waited]
+    lines = [takers for (_, name), takers in list(rate_limiter._takers.items()) if name == "x"]
+    return [taker for takers in lines for taker in list(takers._takers) if taker.has_waited]
 
 
 async def when(condition: Callable[[], object]) -> None:
