@@ -105,7 +105,7 @@ def restore(common: Common, file: str, **options: Any) -> None:
 
     FILE was written by `raft-kv snapshot save`. It is a local path, a bucket URI, or `-` for stdin. The whole file is
     verified first. The new store gets the name given by --name; no store of that name may be running or have data on
-    the nodes. The command prints the new store's members.
+    a live node. The command prints the new store's members.
 
     \b
     Example:

@@ -110,13 +110,13 @@ def promote(common: Common, member_id: int) -> None:
 def replace(common: Common, member_id: int, node: str | None) -> None:
     """Replace a member whose disk, data or node was lost.
 
-    Member ID gets a new, empty data directory and receives the store's data from the leader. If its old directory still
-    exists, that directory is quarantined (renamed to ID.aside-*). The command returns when the member votes again.
+    Member ID gets a new, empty data directory and receives the store's data from the leader. If the new member starts
+    on the same node, the old directory is quarantined (renamed to ID.aside-*). On another node, the old directory stays
+    as it is, and you may delete it. The command returns when the member votes again.
 
     Without --timeout, the command gives up only after 300 seconds without progress.
 
-    If it is interrupted, the replacement continues; follow
-    it with `raft-kv member list`.
+    If it is interrupted, the replacement continues; follow it with `raft-kv member list`.
 
     \b
     Example:

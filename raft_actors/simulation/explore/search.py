@@ -49,7 +49,8 @@ def explore(
     leave in batches or files change, a run with `batch_writes=False` adds the points in between. Every other run tries
     a kill at the next point. The remaining runs cut clients off; kill and pause the tasks; kill, pause and separate
     members; slow down disks; lose, repeat and reorder messages; and stall tasks briefly, to reorder their calls. Each
-    fault ends by itself. Most runs take frequent snapshots, unless `config` sets `snapshot_log_bytes`.
+    fault ends by itself. Most runs with several random faults take frequent snapshots, unless `config` sets
+    `snapshot_log_bytes`.
 
     With `rules`, Raft itself is under test. The faults then hit only the members, and no crash point is tried. Most
     runs separate the members at a write, and stop the leader a little later. Each run ends with the checks that
