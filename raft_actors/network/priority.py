@@ -12,7 +12,8 @@ The request never depends on the creator's own niceness. For example, the driver
 and even the variable, although the cluster's workers have neither.
 
 A value in a `runtime_env` takes precedence over the request: the store's `runtime_env` for the members and the keeper,
-and the job's for the hosts of entities. Tasks and actors that an entity creates inherit its host's value.
+and the job's for the hosts of entities. The job's value does not apply to the members and the keeper, because they do
+not inherit the job's environment. Tasks and actors that an entity creates inherit its host's value.
 
 If all nodes have the variable, a node that joins later needs it too, or a member that Ray restarts there gets niceness
 15, which `doctor` lists as a risk. To give our actors another niceness, set the variable in the process that calls
