@@ -16,7 +16,7 @@ from raft_actors.core.persistence import commit, truncate_log
 from raft_actors.core.rules import Rules
 from raft_actors.core.state import Leading, State
 from raft_actors.core.types import LogIndex
-from tests.support.analysis.figure_3 import judge
+from tests.simulation.figure_3 import judge
 
 pytestmark = pytest.mark.long
 

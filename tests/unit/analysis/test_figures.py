@@ -335,6 +335,7 @@ class TestARunOrItsFrame:
     TAKE_NO_RUN: Final = frozenset(
         {
             *("Call", "Judgement", "Op", "OrderVerdict", "Outcome", "Run", "RunVerdict", "Spent", "Verdict"),
+            *("RaftVerdict", "RaftViolation", "Replay"),
             *("ConfigError", "RunError", "__version__", "load_run", "close_run", "frame_from_rows"),
         }
     )
