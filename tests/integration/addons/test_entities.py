@@ -212,8 +212,8 @@ def test_a_cancelled_fold_lets_no_call_overtake(journals: Any, tmp_path: Path) -
     journal, gate = journals["fold"], tmp_path / "gate"
     *_, behind_the_fold = [journal.add.remote(number, gate) for number in range(5)]
     route: Any = route_to(STORE, journals.name)
-    # Ray can lose a cancellation permanently if the call is just beginning. So first let the hosts answer later calls.
-    get([journals[f"beside-the-fold-{number}"].pid.remote() for number in range(8)])
+    # Ray can lose a cancellation permanently if the call is just beginning. So first let the host answer a later call.
+    get(journals["beside the fold"].pid.remote())
     cancel_and_wait(route._open_calls._lines[None, "fold"].fold)
     with pytest.raises(kv.errors.DurableActorError, match="could have overtaken"):
         get(behind_the_fold)
