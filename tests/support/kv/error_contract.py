@@ -12,7 +12,7 @@ from raft_actors import kv
 from raft_actors.errors import Outcome, RaftActorsError
 
 UNKNOWN = {
-    *("Interrupted", "ChangesLost"),
+    *("Interrupted", "ChangesLost", "SafetyViolation"),
     *("RaftActorsError", "StartFailed", "StartTimeout", "PeerFailed", "StorageError", "BucketError"),
     *("TaskFailed", "ResultDropped", "FlushFailed", "Timeout", "TimeLimitReached", "Counterexample"),
 }

@@ -191,7 +191,7 @@ class TestAnalysis:
         path = str(sim.run.path)
         assert analysis.close_run(path)
         outputs = {}
-        of_one_run = [[name] for name in ("summary", "check", "explain", "trace", "report")]
+        of_one_run = [[name] for name in ("summary", "check", "explain", "trace", "replay", "report")]
         for name, *arguments in (*of_one_run, ["compare", path], ["report", path]):
             result = CliRunner().invoke(raft_analysis, [name, path, *arguments])
             assert result.exit_code == 0, result.output
