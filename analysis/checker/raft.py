@@ -115,16 +115,17 @@ def check_raft(run: Run) -> RaftVerdict:
     # A simulation writes all its rows before it is read, even if it has not ended.
     gaps = list((lost_rows if run.meta.get("simulated") else gaps_of)(run, ("events", "logs")))
     is_in_order = not (gaps or clock_bound(run, "logs"))  # the correction of a clock can reorder a member's rows
+    is_older = _is_older(run)
     rows = _log_rows(run)
     elected = _elected(run, rows)
-    found = _search(rows, elected, is_inferred=_is_older(run), is_in_order=is_in_order)
+    found = _search(rows, elected, is_inferred=is_older, is_in_order=is_in_order)
 
     violations, doubts = [], {}
     restart_ns = _first_restart_ns(run, has_gaps=bool(gaps))
     for each, needs_events in found:
-        if _is_older(run) and each.property in (APPEND_ONLY, COMPLETENESS) and not is_in_order:
+        if is_older and each.property in (APPEND_ONLY, COMPLETENESS) and not is_in_order:
             doubts[each.property] = f"something looks wrong, but rows may be missing or out of order: {each}"
-        elif (needs_events or _is_older(run)) and each.at_ns >= restart_ns:
+        elif (needs_events or is_older) and each.at_ns >= restart_ns:
             doubts[each.property] = f"something looks wrong, but a restore of the store may explain it: {each}"
         else:
             violations.append(each)
@@ -369,7 +370,10 @@ def _first_lacked(office: _Rows, commits: _Rows) -> _Rows:
 
 
 def _shows_lack(office: _Rows, commit: _Rows) -> Any:
-    """Marks the rows that show that the leader lacks the last entry of one commit. Its snapshot has no such row."""
+    """Returns, for each of the leader's rows, whether it proves that the leader lacks the last entry of `commit`.
+
+    An entry that the leader has compacted into its snapshot never counts as lacking.
+    """
     ends_before = office.is_listing & (office.last < commit.committed)
     has_another = (office.term != NONE) & (office.term != commit.term) & (office.last >= commit.committed)
     is_own = office.term == office.leader_term  # no entry of an earlier term follows

@@ -61,8 +61,10 @@ class LogVersion(NamedTuple):
 
 
 def log_versions(rows: pd.DataFrame, start_ns: int, end_ns: int) -> Iterator[LogVersion]:
-    """Yields the log after each of one member's rows until `end_ns`. It begins with the last listing until `start_ns`,
-    or else with the first one."""
+    """Yields one member's log after each of its rows, up to `end_ns`.
+
+    It starts from the last complete listing of the log at or before `start_ns`, or else from the first listing.
+    """
     rows = rows[rows["t_change"] <= end_ns]
     listings = rows[rows["kind"] == "listed"].dropna(subset=_LISTED)
     if listings.empty:

@@ -91,7 +91,7 @@ def messages_of(run: Run, rpcs: pd.DataFrame) -> pd.DataFrame:
 
 
 class _Trip(NamedTuple):
-    """The way of one message."""
+    """When one message was sent, when it arrived or was lost, and its outcome."""
 
     t_sent: int
     t_end: int

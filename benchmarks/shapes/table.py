@@ -63,7 +63,8 @@ class Shape:
         elif self.store == "slow":
             where = "with 5 ms between members"
         if load.coroutines:
-            return f"{load.coroutines:,} coroutines {where}: {what}{' of one key' * load.is_one_key}"
+            keys = " of one key" if load.is_one_key else ""
+            return f"{load.coroutines:,} coroutines {where}: {what}{keys}"
         return f"{load.processes} process{'es' if load.processes > 1 else ''} {where}: {what}"
 
 

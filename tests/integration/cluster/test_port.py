@@ -326,7 +326,7 @@ def test_a_run_explains_the_latencies_and_nothing_holds_a_secret(
         assert not any(form in everything for form in forms)
 
 
-@pytest.mark.skipif(not CAN_RESERVE_PORTS, reason="elsewhere, the kernel chooses the port")
+@pytest.mark.skipif(not CAN_RESERVE_PORTS, reason="on macOS, a server takes no port of Ray's worker range")
 def test_ray_names_and_binds_its_worker_ports_as_the_choice_of_a_port_expects(ray_cluster: None) -> None:
     def listening_ports() -> dict[int, int]:
         """Maps this process's ports to their `SO_REUSEADDR`."""

@@ -21,7 +21,7 @@ from raft_actors.sockets import worker_ports
 from raft_actors.sockets.worker_ports import listen_at_worker_port, reserve
 from tests.support.peer.running import LONG_S, wait_for
 
-pytestmark = pytest.mark.skipif(not CAN_RESERVE_PORTS, reason="elsewhere, the kernel chooses the port")
+pytestmark = pytest.mark.skipif(not CAN_RESERVE_PORTS, reason="on macOS, a server takes no port of Ray's worker range")
 
 HOST = "127.0.0.1"
 SLOW_WORKER = """
