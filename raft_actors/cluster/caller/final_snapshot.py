@@ -211,15 +211,20 @@ def replay_warnings(
         )
     if was_running:
         return
-    opened: dict[MemberId, OpenedLog] = _ask(peers, "opened_log")
-    leaders = [each for each, (_, leads) in _ask(peers, "get_state").items() if leads and each in opened]
-    # A member whose log ends before this index gets the leader's snapshot, instead of applying its own entries.
-    base = min((opened[each].snapshot_index for each in leaders), default=0)
-    if replaying := sorted(each for each, log in opened.items() if log.has_commands and log.last_index >= base):
+    if replaying := _replaying(_ask(peers, "opened_log")):
         yield (
             f"replays commands on {members_named(replaying)}, because no snapshot covers them, as after a crash: if "
             "apply has changed since those commands, check the state, because their results may have changed too"
         )
+
+
+def _replaying(opened: Mapping[MemberId, OpenedLog]) -> list[MemberId]:
+    """Returns the members that may apply old commands. The disks alone decide, because the leader may change."""
+    # A snapshot covers only committed entries, so a member whose log ends before one cannot be elected (§5.4.1).
+    committed_index = max((log.snapshot_index for log in opened.values()), default=0)
+    # A member whose log ends before the leader's snapshot fetches that snapshot, and applies none of its own entries.
+    base = min((log.snapshot_index for log in opened.values() if log.last_index >= committed_index), default=0)
+    return sorted(each for each, log in opened.items() if log.has_commands and log.last_index >= base)
 
 
 def _ask(actors: Mapping[MemberId, Any], method: str, *arguments: object) -> dict[MemberId, Any]:

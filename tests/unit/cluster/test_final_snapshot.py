@@ -12,10 +12,10 @@ import pytest
 from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.cluster import deadline
 from raft_actors.cluster.caller import disaster_recovery, final_snapshot, lost_files, shutdown
-from raft_actors.cluster.caller.final_snapshot import STALL_S, FinalSnapshot
+from raft_actors.cluster.caller.final_snapshot import STALL_S, FinalSnapshot, replay_warnings
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.errors import PeerFailed, StorageError
-from raft_actors.peer.replays import ClosedLog
+from raft_actors.peer.replays import ClosedLog, OpenedLog
 from raft_actors.peer.snapshots import NotSaved, Saved
 
 MEMBERS = dict.fromkeys(map(MemberId, range(3)))
@@ -216,3 +216,22 @@ def test_a_diverged_member_is_to_be_replaced_after_the_next_start(steps: Mock) -
     steps._end_members.return_value = ["this member's state differs from the majority's at index 3"]
     with pytest.raises(PeerFailed, match="start the store again first"):
         shutdown.stop_group("bank", delete_data=False)
+
+
+@pytest.mark.parametrize(
+    ("disks", "named"),
+    [
+        pytest.param([(9, 9, False), (9, 9, False), (0, 8, True)], None, id="a member missed the final snapshot"),
+        pytest.param([(9, 9, False), (9, 9, False), (0, 9, True)], "member 2,", id="a member saved no snapshot"),
+        pytest.param([(9, 9, False), (4, 9, False), (0, 4, True)], "member 2,", id="a leader may have older entries"),
+        pytest.param([(0, 9, True), (0, 9, True), (0, 8, True)], "members 0, 1 and 2,", id="a crash"),
+    ],
+)
+def test_a_start_warns_of_replays_by_the_disks_alone_even_while_nobody_leads(
+    monkeypatch: pytest.MonkeyPatch, disks: list[tuple[int, int, bool]], named: str | None
+) -> None:
+    logs = [OpenedLog(snapshot_index=base, last_index=last, has_commands=has) for base, last, has in disks]
+    answers = {"opened_log": dict(enumerate(logs))}
+    monkeypatch.setattr(final_snapshot, "_ask", lambda _, method: answers.get(method, {}))
+    warnings = list(replay_warnings(MEMBERS, MEMBERS, 1, was_running=False))
+    assert [each.partition(" because")[0] for each in warnings] == ([f"replays commands on {named}"] if named else [])
