@@ -32,6 +32,7 @@ COMMITS = {
     "3.0.0": "cb169118",
     "3.1.0": "446bf3c1",
     "3.2.0": "4b7edb7a",
+    "4.0.0": "f6e76818b",
 }
 
 
@@ -198,7 +199,7 @@ def steps(*numbers: int) -> str:
 
 
 @pytest.mark.slow_cluster
-@pytest.mark.parametrize("old_release", ["1.0.0", "1.1.0", "2.0.0", "3.2.0"])
+@pytest.mark.parametrize("old_release", ["1.0.0", "1.1.0", "2.0.0", "3.2.0", "4.0.0"])
 def test_the_manuals_steps_upgrade_durable_actors_and_find_a_forgotten_one(
     tmp_path: Path, old_python: Path, old_release: str
 ) -> None:
@@ -319,7 +320,7 @@ report(versions=[row.peer["version"] for name in ("prod", "tally") for row in me
 
 
 @pytest.mark.slow_cluster
-@pytest.mark.parametrize("old_release", ["2.2.0", "3.0.0", "3.1.0", "3.2.0"])
+@pytest.mark.parametrize("old_release", ["2.2.0", "3.0.0", "3.1.0", "3.2.0", "4.0.0"])
 def test_the_manuals_steps_upgrade_a_store_a_users_state_machine_and_running_entities(
     tmp_path: Path, old_python: Path, old_release: str
 ) -> None:
