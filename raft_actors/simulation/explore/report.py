@@ -36,6 +36,10 @@ MAY_NEED_MORE_TIME: Final = (
     "If the scenario is only long, pass a larger time_limit_s to explore. It then limits every run, so leave time for "
     "the faults too, as in time_limit_s=3600."
 )
+IN_THE_STORY: Final = (
+    "Among the faults and calls above, the violation is at {:,.3f} s, because their times count from the scenario's "
+    "start. The times of the violation's message and of error.run count from the members' start."
+)
 ONLY_SIMULATED: Final = "This can happen on Ray too, but only a simulation can aim a kill or a pause at a task."
 MAY_NEED_A_PATCH: Final = (
     "The other processes import the class's module again. If the class needs a patch of your test, pass "
@@ -111,7 +115,7 @@ def _advice(result: TrialResult) -> list[str]:
     if isinstance(error, OperationError) and result.trial.faults:
         return [LEASES_MAY_END if isinstance(error, LeaseEnded | NotHeld) else CALLS_MAY_FAIL]
     if isinstance(error, SafetyViolation):
-        return [TO_WATCH.format(error.at_s)]
+        return [IN_THE_STORY.format(error.at_s - result.began_s), TO_WATCH.format(error.at_s)]
     if isinstance(error, TimeLimitReached):  # its notes say where the tasks and the coroutines wait
         return ["\n".join([*getattr(error, "__notes__", [])[:WAITS_SHOWN_MAX], MAY_NEED_MORE_TIME])]
     return []

@@ -93,7 +93,7 @@ class Trial:
         sim._ray.variables.is_exact = is_exact
         if self.faults:
             sim.faults._play_random(self.faults)
-        error, ended_s = None, 0.0
+        error, began_s, ended_s = None, sim.now_s, 0.0
         gate.install()
         try:
             with without_real_stores(sim._time.note_misuse), sim:
@@ -111,7 +111,7 @@ class Trial:
             raise ConfigError(f"the scenario cannot be explored: {misuse}") from misuse
         # Unsafe rules also make the members' states differ, which is then not the state machine's fault.
         stopped = None if error is None or isinstance(error, SafetyViolation) else member_failure(sim._world)
-        return TrialResult(self, sim, ended_s, error, stopped)
+        return TrialResult(self, sim, began_s, ended_s, error, stopped)
 
 
 class TrialResult(NamedTuple):
@@ -119,6 +119,8 @@ class TrialResult(NamedTuple):
 
     trial: Trial
     sim: Simulation[Any]
+    began_s: float
+    """When the scenario began, as `sim.now_s`. The times of the faults and of the story count from then."""
     ended_s: float
     """When the scenario returned or raised."""
     error: BaseException | None

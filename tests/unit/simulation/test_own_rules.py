@@ -273,6 +273,9 @@ class TestExplore:
         replay = eval(caught.value.message.partition("and call ")[2].splitlines()[0], {"error": caught.value})
         assert replay.at_s == pytest.approx(analysis.check_raft(caught.value.run).violations[0].at_ns / 1e9, abs=1e-6)
         assert "which member 0 committed" in (tmp_path / "violation.html").read_text()
+        first_call_s = caught.value.story.query("kind == 'call' and what.str.startswith('put')")["began_s"].min()
+        story_start_s = caught.value.run.ops.query("op == 'put'")["t_invoke"].min() / 1e9 - first_call_s
+        assert f"the violation is at {replay.at_s - story_start_s:.3f} s" in caught.value.message
 
     @pytest.mark.long
     @pytest.mark.parametrize("name", SAFE)
