@@ -29,7 +29,7 @@ VARIABLE = "RAFT_ACTORS_TEST_AS_MACOS"
 IS_MACOS = sys.platform == "darwin" or VARIABLE in os.environ
 """Whether the product runs its branches for macOS in this test run."""
 
-F_FULLFSYNC, SO_NOSIGPIPE, TCP_KEEPALIVE = 51, 0x1022, 0x10
+F_FULLFSYNC, SO_NOSIGPIPE, TCP_KEEPALIVE, TCP_RXT_CONNDROPTIME = 51, 0x1022, 0x10, 0x80
 LOCAL_PEERCRED, LOCAL_PEERPID = (0, 1), (0, 2)
 """Levels and options."""
 PATH_BYTES = 104
@@ -91,6 +91,9 @@ def setsockopt(self: socket.socket, level: int, option: int, *value: Any) -> Non
         _without_sigpipe.add(self)
     elif (level, option) == (socket.IPPROTO_TCP, TCP_KEEPALIVE):
         _socket.socket.setsockopt(self, level, socket.TCP_KEEPIDLE, *value)
+    elif (level, option) == (socket.IPPROTO_TCP, TCP_RXT_CONNDROPTIME):
+        (seconds,) = value
+        _socket.socket.setsockopt(self, level, socket.TCP_USER_TIMEOUT, 1000 * seconds)
     elif (level, option) != (socket.SOL_SOCKET, socket.SO_SNDLOWAT):  # Linux's own mark is high, and cannot be changed
         _socket.socket.setsockopt(self, level, option, *value)
 
@@ -180,7 +183,7 @@ _VIEWS = {
     for view in (
         View(sys, platform="darwin"),
         View(os, "fdatasync O_TMPFILE posix_fallocate pidfd_open sched_getaffinity", listdir=_listdir),
-        View(socket, "SO_PEERCRED TCP_KEEPIDLE MSG_NOSIGNAL", TCP_KEEPALIVE=TCP_KEEPALIVE),
+        View(socket, "SO_PEERCRED TCP_KEEPIDLE TCP_USER_TIMEOUT MSG_NOSIGNAL", TCP_KEEPALIVE=TCP_KEEPALIVE),
         View(time, "CLOCK_BOOTTIME"),
         View(fcntl, F_FULLFSYNC=F_FULLFSYNC, fcntl=_fcntl),
         View(ctypes, CDLL=lambda *_, **__: _INTEL_LIBC),
