@@ -170,7 +170,8 @@ class _Writes:
     def next_absence(self, keys: Array, positions: Array) -> Array:
         """Returns the first position, from each given one on, at which the key is missing; without any, the given."""
         latest = self._latest_of_key(keys, positions)
-        return np.maximum(positions, np.where(self._keys[latest] == keys, self._removals[latest], 0))
+        removals = np.where(self._keys[latest] == keys, self._removals[latest], 0)
+        return np.maximum(positions, removals)
 
     def next_other_version(self, keys: Array, positions: Array, versions: Array) -> Array:
         """Like `next_absence`, for the first position at which the key does not have the given version."""
@@ -178,7 +179,8 @@ class _Writes:
         following = np.minimum(latest + 1, len(self._keys) - 1)
         has_version = np.where(self._keys[latest] == keys, self._versions[latest], 0) == versions
         moves = has_version & (self._keys[following] == keys)
-        return np.maximum(positions, np.where(moves, self._key_numbers[following], 0))
+        next_writes = np.where(moves, self._key_numbers[following], 0)
+        return np.maximum(positions, next_writes)
 
     def _latest_of_key(self, keys: Array, positions: Array) -> Array:
         """Returns the index in `_codes` of each key's latest write by that position; without one, of another key's."""

@@ -200,7 +200,8 @@ class _GapsOfKind:
         previous = np.insert(self._answered, 0, INT64_MIN)
         in_flight = np.searchsorted(invoked, previous, "right") - np.searchsorted(np.sort(ended), previous, "right")
         next_invoked = np.append(invoked, t_end)[np.searchsorted(invoked, previous, "right")]
-        begins = np.where(in_flight > 0, previous, np.minimum(next_invoked, ends))
+        idle_until = np.minimum(next_invoked, ends)
+        begins = np.where(in_flight > 0, previous, idle_until)
         # Then split a gap wherever its clients gave up, and did not try again soon.
         positions, given_up_begins, given_up_ends = [], [], []
         for gave_up_ns, retried_ns in self._idle_after_failures(invoked, ended):

@@ -69,7 +69,8 @@ def pass_lateness_on(calls: pd.DataFrame, weights: Any) -> None:
         due = rows[~np.isnan(due_ns[rows])]
         due = due[np.argsort(invoked_ns[due], kind="stable")]
         if len(due) > 1:
-            slow_ms[due] = np.fmax(slow_ms[due], _overrun_ms(due_ns[due], invoked_ns[due], returned_ns[due]))
+            overrun_ms = _overrun_ms(due_ns[due], invoked_ns[due], returned_ns[due])
+            slow_ms[due] = np.fmax(slow_ms[due], overrun_ms)
         if not slow_ms[rows].any():
             continue
         # These positions in `by_return` count the calls that had ended at each due time, and at each invocation.

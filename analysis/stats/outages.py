@@ -188,7 +188,9 @@ def _periods(run: Run, gaps: Gaps, skew_ns: int) -> Any:
     outage_ends = np.array([gaps.silent_until(end) for end in effect_ends.tolist()], "int64")
     answered_again = least_from(invoked, returned, effect_ends + skew_ns, NEVER)
     next_starts = first_starts_from(starts, outage_ends)
-    return np.column_stack([starts, np.maximum(outage_ends, np.minimum(answered_again, next_starts)), next_starts])
+    recovered = np.minimum(answered_again, next_starts)
+    ends = np.maximum(outage_ends, recovered)
+    return np.column_stack([starts, ends, next_starts])
 
 
 def _costs_of_faults(run: Run, periods: Any, skew_ns: int) -> list[dict[str, Any]]:

@@ -376,7 +376,8 @@ def _weights(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame, stalled_ms: A
     weights = np.nan_to_num(np.pad(parts, ((0, 1), (0, 0))), copy=False)
 
     def pass_on(queue: str, waiting: Any, causes: Any, ms_max: Any) -> None:
-        ms = np.minimum(weights[_POSITIONS[queue], waiting], np.fmax(ms_max, 0))
+        waited_ms, held_up_ms = weights[_POSITIONS[queue], waiting], np.fmax(ms_max, 0)
+        ms = np.minimum(waited_ms, held_up_ms)
         weights[_POSITIONS[queue], waiting] -= ms
         weights[causes, waiting] += ms
 

@@ -148,8 +148,9 @@ def _edges_of_outages(run: Run, outages: Sequence[Outage], first: int, last: int
         # Reads and writes stop and resume a moment apart, and the fault follows the last answer. Leave that out.
         inside = times[np.searchsorted(times, begin) : np.searchsorted(times, end)]
         margin_ns = (end - begin) // 10
-        since = max([begin, *inside[inside < begin + margin_ns][-1:], edges[-1] + between_ns])
-        until = min([end, *inside[inside > end - margin_ns][:1], last - between_ns]) - 1  # a window includes its end
+        early, late = inside[inside < begin + margin_ns], inside[inside > end - margin_ns]
+        since = max([begin, *early[-1:], edges[-1] + between_ns])
+        until = min([end, *late[:1], last - between_ns]) - 1  # a window includes its end
         if until - since >= min(between_ns, (end - begin) // 4):
             edges += [int(since), int(until)]
     return [*edges, last]

@@ -166,7 +166,8 @@ def _critical_paths(spans: pd.DataFrame, parents: Any, ops: pd.DataFrame, span_o
     steps = steps[steps["span"] >= 0]
     # A block that succeeds has not waited for what outlives it.
     may_leave_behind = (is_marked & rows_with(spans, "status", "ok"))[steps["span"]]
-    is_inside = steps["end"] <= np.where(may_leave_behind, ends[steps["span"]], math.inf)
+    latest_ends = np.where(may_leave_behind, ends[steps["span"]], math.inf)
+    is_inside = steps["end"] <= latest_ends
     steps = steps[is_inside].sort_values(["end", "begin"], ascending=[False, True])
     reached = steps.groupby("span")["begin"].cummin().groupby(steps["span"]).shift()
     steps["end"] = np.fmin(steps["end"], reached)
