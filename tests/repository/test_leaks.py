@@ -61,7 +61,7 @@ def run_pytest(folder: Path, *arguments: str, **files: str) -> str:
 
 
 def test_each_kind_of_leak_fails_its_test_although_the_run_then_dies(tmp_path: Path) -> None:
-    output = run_pytest(tmp_path, test_a=CARELESS, test_b="import os\ndef test_death():\n    os._exit(1)")
+    output = run_pytest(tmp_path, test_a=CARELESS, conftest="import os\ndef pytest_sessionfinish():\n    os._exit(1)")
     left = dict(re.findall(r"::test_(\w+) has failed _*\nleft behind:\n((?:- .*\n)+)", output))
     expected = {
         "thread": "the thread 'sleeper'",

@@ -4,21 +4,19 @@ Whatever outlives its test runs during some other test, and makes that test fail
 durable object once committed to the next test's store.
 
 Each test is checked after its own fixtures have ended, and each file after the file's fixtures. The tests on Ray share
-a store and its client threads within a file, so their threads are checked only at the end of the file. So are
-assignments to the product's functions, classes and constants, because that search takes too long for every test.
+a store and its client threads within a file, so their threads are checked only at the end of the file. Assignments to
+the product's functions, classes and constants are checked at the end of the run, because that search takes 0.1 s.
 """
 
 from __future__ import annotations
 
 import asyncio
-import functools
-import operator
 import os
 import sys
 import threading
 import time
 import traceback
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterator
 from types import ModuleType
 from typing import Any, Final
 from unittest import mock
@@ -31,6 +29,9 @@ PATCHED_LIBRARIES: Final = ("asyncio", "os", "socket", "threading", "time")
 """The modules that tests patch, besides the product's."""
 CHANGED_BY_IMPORTS: Final = ("environment variable", "sys.path")
 """A library may change these when it is first imported, as Ray does. The test that imports it is not to blame."""
+
+type Definitions = list[tuple[Any, dict[str, object]]]
+"""A module and its classes, each with a copy of its attributes."""
 
 _loops: Final[list[asyncio.AbstractEventLoop]] = []
 """The event loops that were created since the last check."""
@@ -62,11 +63,22 @@ def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any]) -> Generator[None, 
         _of_the_session.update(set(threading.enumerate()) - before)
 
 
+@pytest.fixture(scope="session")
+def original_definitions() -> Iterator[dict[ModuleType, Definitions]]:
+    """By module: what it held before the first file of tests that ran after its import."""
+    originals: dict[ModuleType, Definitions] = {}
+    yield originals
+    _require_none([patch for definitions in originals.values() for patch in _definitions_replaced(definitions)])
+
+
 @pytest.fixture(autouse=True, scope="module")
-def file_leaves_nothing_behind() -> Iterator[None]:
-    threads, first_loop, definitions = set(threading.enumerate()), len(_loops), _copy_definitions()
+def file_leaves_nothing_behind(original_definitions: dict[ModuleType, Definitions]) -> Iterator[None]:
+    for name, module in sys.modules.copy().items():
+        if (name.startswith("raft_actors") or name in PATCHED_LIBRARIES) and module not in original_definitions:
+            original_definitions[module] = _copy_definitions(module)
+    threads, first_loop = set(threading.enumerate()), len(_loops)
     yield
-    _require_none([*_threads_left(threads), *_tasks_left(first_loop), *_definitions_replaced(definitions)])
+    _require_none([*_threads_left(threads), *_tasks_left(first_loop)])
 
 
 @pytest.fixture(autouse=True)
@@ -125,25 +137,13 @@ def _process_settings() -> dict[str, object]:
     }
 
 
-def _copy_definitions() -> list[tuple[Any, dict[str, object]]]:
-    """Returns the modules that tests may patch and the product's classes, each with a copy of its attributes."""
-    names = [name for name in sys.modules.copy() if name.startswith("raft_actors") or name in PATCHED_LIBRARIES]
-    modules = [sys.modules[name] for name in names]
-    classes = [each for module in modules for each in _classes_of(module)]
-    return [(owner, vars(owner).copy()) for owner in (*modules, *classes)]
+def _copy_definitions(module: ModuleType) -> Definitions:
+    classes = [each for each in vars(module).values() if isinstance(each, type) and each.__module__ == module.__name__]
+    return [(owner, vars(owner).copy()) for owner in (module, *classes)]
 
 
-@functools.cache
-def _classes_of(module: ModuleType) -> list[type]:
-    return [value for value in vars(module).values() if isinstance(value, type) and value.__module__ == module.__name__]
-
-
-def _definitions_replaced(definitions: Iterable[tuple[Any, dict[str, object]]]) -> Iterator[str]:
+def _definitions_replaced(definitions: Definitions) -> Iterator[str]:
     for owner, before in definitions:
-        now = vars(owner)
-        # This nearly always holds, and is quicker than the loop.
-        if all(map(operator.is_, map(now.get, before), before.values(), strict=True)):
-            continue
         for name, value in before.items():
-            if now.get(name) is not value and (callable(value) or name.isupper()):
+            if vars(owner).get(name) is not value and (callable(value) or name.isupper()):
                 yield f"a patch of {owner.__name__}.{name}"
