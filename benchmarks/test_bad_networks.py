@@ -34,18 +34,18 @@ def test_a_limit_holds_for_the_worst_seed_whatever_the_base_does(syncs: float, r
     assert row["reached"] == reached
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_store_whose_queue_is_three_seconds_long_serves_at_least_half_its_capacity() -> None:
     assert network_trials.overload(members=1, call_ms=45, share=0, seed=0)["last rate"] >= 1000 / 45 / 2
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_blocking_caller_does_not_wait_for_a_timeout_at_each_loss() -> None:
     """That would allow about 14 calls a second."""
     assert network_trials.blocking(share=0.05, seed=0, seconds=4)["rate"] >= 3 * 14
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("op", network_trials.MIXED)
 def test_neither_a_first_loss_nor_a_run_of_losses_costs_a_timeout(op: str) -> None:
     with network_trials.simulated(seed=0) as trial:
@@ -54,13 +54,13 @@ def test_neither_a_first_loss_nor_a_run_of_losses_costs_a_timeout(op: str) -> No
     assert 40 <= max(load.took_ms) < 400
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_concurrent_puts_to_a_distant_group_take_about_as_long_as_a_lone_put() -> None:
     figures = network_trials.distance(seed=0)
     assert max(figures["early put"], figures["put"]) <= 1.25 * figures["lone"]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_reads_of_a_distant_client_take_about_one_round_trip() -> None:
     assert network_trials.distant_client(seed=0)["p90"] <= 50
 

@@ -37,6 +37,7 @@ def test_twelve_appends_that_took_effect_but_timed_out_are_ok_with_values(tmp_pa
     assert reason.startswith("12 writes of unknown outcome may make up for the size of a lost append")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["appends", "mixed"])
 def test_a_true_run_is_ok_and_a_planted_fault_has_a_smallest_failing_prefix(tmp_path: Path, name: str) -> None:
     workload = runs.WORKLOADS[name]._replace(operations=400, key_count=1)

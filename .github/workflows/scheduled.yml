@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [lint-workflows, test-macos, test-platforms, test-slow-clusters, test-libraries, test-pickles, test-buckets]
+        part: [lint-workflows, test-macos, test-platforms, test-slow, test-libraries, test-pickles, test-buckets]
     steps:
       - uses: actions/checkout@v5
         with:

@@ -173,6 +173,7 @@ class TestResuming:
         assert set(ended(tmp_path)) == set(range(60))
         assert ended(tmp_path)[-1] == 59
 
+    @pytest.mark.slow
     def test_an_interrupted_run_says_how_to_continue_and_is_one_row_in_the_end(self, tmp_path: Path) -> None:
         first = example(tmp_path, "--units", "20", "--sleep", "0.1")
         wait_for_units(tmp_path, 2)
@@ -216,6 +217,7 @@ def test_a_campaign_writes_only_below_build() -> None:
     assert all(folder and folder.is_relative_to(ROOT / "build") for folder in (options.states, options.results))
 
 
+@pytest.mark.slow
 def test_each_named_case_has_a_process_of_its_own_and_its_findings_say_how_to_repeat_it(tmp_path: Path) -> None:
     options = Options(states=tmp_path, results=tmp_path / "results")
     cases = ("raises", "holds", "violates")

@@ -26,7 +26,7 @@ def test_an_unknown_name_fails_and_lists_the_campaigns(capsys: pytest.CaptureFix
     assert "\n  chaos " in capsys.readouterr().err
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["power-cuts", "full-disks", "netns-chaos"])
 def test_a_campaign_that_cannot_run_fails_and_says_why(name: str, tmp_path: Path) -> None:
     without_programs = {**os.environ, "PATH": str(tmp_path)}

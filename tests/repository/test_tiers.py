@@ -33,7 +33,7 @@ def test_the_parts_of_test_and_test_rest_run_each_lane_of_their_tiers_once() -> 
         ([], Place("default", "main")),
         (["quick", "cluster"], Place("quick", "cluster")),
         (["quick", "long"], Place("long", "main")),
-        (["slow_cluster", "long", "cluster", "cpu_only"], Place("slow_cluster", "cluster")),
+        (["slow", "long", "cluster", "cpu_only"], Place("slow", "cluster")),
     ],
 )
 def test_the_last_tier_among_the_markers_counts(markers: list[str], place: Place) -> None:
@@ -54,6 +54,25 @@ def test_a_marker_that_the_text_hides_is_an_error_instead_of_a_lost_test(tmp_pat
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert ended.returncode == pytest.ExitCode.USAGE_ERROR
     assert "test_hidden.py::test_one is in the tier quick" in ended.stderr
+
+
+SAMPLED = """
+import pytest
+
+@pytest.mark.slow(except_cases=3)
+@pytest.mark.parametrize("number", range(5))
+def test_one(number): ...
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("tier", "cases"), [("default", "024"), ("slow", "13")])
+def test_each_case_of_a_partly_slow_test_is_in_one_tier(tmp_path: Path, tier: str, cases: str) -> None:
+    (tmp_path / "test_sampled.py").write_text(SAMPLED)
+    options = ["--disable-plugin-autoload", "-p", "tests.support.tiers", f"--tier={tier}", f"--rootdir={tmp_path}"]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *options, str(tmp_path)]
+    listed = subprocess.check_output(command, cwd=ROOT, text=True)
+    assert re.findall(r"test_one\[(\d)\]", listed) == list(cases)
 
 
 def test_the_tests_of_installed_packages_are_not_read(tmp_path: Path) -> None:

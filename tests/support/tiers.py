@@ -1,7 +1,8 @@
 """A pytest plugin that selects tests by their tier and their lane: `pytest --tier=quick --lane=cluster`.
 
 A test's *tier* says which `make` target runs it. Only markers decide it, and of several the last in `TIERS` counts.
-So a `long` test in a `quick` file is long.
+So a `long` test in a `quick` file is long. `pytest.mark.slow(except_cases=3)` leaves three of a test's cases in the
+tier that they would have without it: the first, the last, and others at equal distances.
 
 A *lane* only divides a tier among processes that run side by side.
 """
@@ -9,7 +10,7 @@ A *lane* only divides a tier among processes that run side by side.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cache
 from itertools import combinations
 from pathlib import Path
@@ -17,7 +18,7 @@ from typing import Final, NamedTuple
 
 import pytest
 
-TIERS: Final = ("default", "quick", "long", "catalogue", "slow_cluster", "libraries", "browser")
+TIERS: Final = ("default", "quick", "long", "catalogue", "slow", "libraries", "browser")
 """Each is a marker, except for `default`, the tier of a test without any of these markers."""
 LANES: Final = ("main", "kv", "cpu_only", "cluster")
 """The last two are markers. The other tests are divided by folder, so that no process imports all test files."""
@@ -95,7 +96,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if (selected := _selected_places(config)) is None:
         return
-    places = {item: place_of(item.path, {marker.name for marker in item.iter_markers()}) for item in items}
+    markers = {item: {marker.name for marker in item.iter_markers()} for item in items}
+    for item in _excepted_cases(items):
+        markers[item].remove("slow")
+    places = {item: place_of(item.path, markers[item]) for item in items}
     for item, place in places.items():
         if place not in possible_places(item.path):
             raise pytest.UsageError(
@@ -104,3 +108,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             )
     config.hook.pytest_deselected(items=[item for item in items if places[item] not in selected])
     items[:] = [item for item in items if places[item] in selected]
+
+
+def _excepted_cases(items: Iterable[pytest.Item]) -> Iterator[pytest.Item]:
+    """Yields the cases that `slow(except_cases=...)` leaves out of the slow tier."""
+    cases_of: dict[tuple[str, int], list[pytest.Item]] = {}
+    for item in items:
+        if (marker := item.get_closest_marker("slow")) and (count := marker.kwargs.get("except_cases")):
+            cases_of.setdefault((item.nodeid.partition("[")[0], count), []).append(item)
+    for (_, count), cases in cases_of.items():
+        positions = {round(number * (len(cases) - 1) / max(count - 1, 1)) for number in range(count)}
+        yield from (cases[position] for position in positions)

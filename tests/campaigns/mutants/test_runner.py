@@ -139,6 +139,7 @@ def test_a_patch_that_does_not_fit_is_a_finding(tree: Path) -> None:
     assert [finding.rule for finding in outcome.findings] == ["not run"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", ["three", "(2).renamed", "two(3)"])
 def test_a_mutant_that_uses_code_that_is_gone_proves_nothing(tree: Path, answer: str) -> None:
     outcome = examined(tree, answer, catcher="pytest tests/simulation/test_two.py")

@@ -98,6 +98,7 @@ class TestCuts:
             time.sleep(0.05)
         assert how is signal.SIGKILL or not list(tmp_path.iterdir())
 
+    @pytest.mark.slow
     def test_the_command_line_replays_one_image(self) -> None:
         ended = command_line("--image", "1", "--cuts", "2")
         assert ended.returncode == 0, ended.stdout + ended.stderr

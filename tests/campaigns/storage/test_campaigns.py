@@ -64,6 +64,7 @@ class TestCrashes:
         assert outcome.done >= 600
         assert {"torn tails", "kills before a power cut", "images at depth 2"} <= set(+Counter(outcome.counters))
 
+    @pytest.mark.slow
     def test_a_unit_is_a_function_of_its_number(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(crashes, "STEP_COUNT", 2)
         assert crashes.run_unit(3, images=20) == crashes.run_unit(3, images=20)
@@ -175,6 +176,7 @@ def cached_plan() -> None:
 @pytest.mark.usefixtures("cached_plan")
 @pytest.mark.long
 class TestDamage:
+    @pytest.mark.slow
     def test_the_log_is_as_large_as_promised_and_every_bit_of_it_is_flipped(self) -> None:
         log = directories.make(0, directories.Form.MARKED)
         plan = [case for form, case in damage._plan(0) if form is directories.Form.MARKED]
@@ -366,11 +368,13 @@ def command_line(*arguments: str, tree: Path = ROOT) -> tuple[int, dict[str, Any
 
 @pytest.mark.long
 class TestCommandLine:
+    @pytest.mark.slow
     def test_a_single_unit_can_be_run_by_its_number(self) -> None:
         code, summary, _ = command_line("fuzz", "--first", "2", "--count", "1", "--json")
         assert code == 0
         assert summary == {"campaign": "fuzz", "end": "complete", "count_run": 1, "items_run": 2_000, "noun": "inputs"}
 
+    @pytest.mark.slow
     def test_a_finding_is_reported_and_reproduced_by_its_unit_number(self, tmp_path: Path) -> None:
         for package in ("raft_actors", "kv", "tests"):
             shutil.copytree(ROOT / package, tmp_path / package, ignore=UNFINISHED_BYTECODE)
@@ -386,6 +390,7 @@ class TestCommandLine:
         assert (code, again["rule"], again["text"]) == (1, summary["rule"], summary["text"])
         assert not (tmp_path / "docs").exists()
 
+    @pytest.mark.slow
     def test_an_unknown_campaign_is_rejected(self) -> None:
         ended = subprocess.run(
             [sys.executable, "-m", "tests.campaigns.storage", "k7"],

@@ -275,7 +275,7 @@ print(ray.get_runtime_context().namespace, ray.get(running.__ray_ready__.remote(
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_an_actor_asks_before_it_continues_from_the_state_of_another_job(store: kv.Client) -> None:
     def create(name: str, settings: dict[str, Any], **options: Any) -> Any:
         return ray.remote(**RESTARTING)(counter_class(**settings)).options(name=name, **options).remote()
@@ -318,7 +318,7 @@ def test_an_actor_asks_before_it_continues_from_the_state_of_another_job(store: 
     ray.kill(same_job)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_what_a_detached_actor_creates_counts_as_the_job_that_started_it(store: kv.Client) -> None:
     script = """
 parent = ray.remote(num_cpus=0)(type("Parent", (), {})).options(name="parent", namespace="app", lifetime="detached")
@@ -336,7 +336,7 @@ ray.get(parent.remote().__ray_ready__.remote())
     ray.kill(parent)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("lifetime", [None, "detached"])
 def test_an_older_class_frees_its_name_and_the_doctor_names_it(store: kv.Client, lifetime: str | None) -> None:
     def create(version: int) -> Any:
@@ -358,7 +358,7 @@ def test_an_older_class_frees_its_name_and_the_doctor_names_it(store: kv.Client,
     eventually(lambda: any(risk.endswith("is dead: KeyError") for risk in start_findings(STORE, PATIENCE_S)[1]))
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_names_and_keys_are_required_where_nothing_else_finds_the_state(store: kv.Client) -> None:
     with pytest.raises(ActorDiedError, match=r"across_jobs=True, but no name"):
         get(ray.remote(**RESTARTING)(counter_class(across_jobs=True)).remote().add.remote())
@@ -368,7 +368,7 @@ def test_names_and_keys_are_required_where_nothing_else_finds_the_state(store: k
     assert [get(trial.remote(counter_class(key=key))) for key in "ab"] == [1, 1]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_copy_rolls_back_a_running_actor_and_a_migration(store: kv.Client) -> None:
     old = ray.remote(**RESTARTING)(counter_class(key="rolled")).remote()
     assert get(old.add.remote()) == 1
@@ -387,7 +387,7 @@ def test_a_copy_rolls_back_a_running_actor_and_a_migration(store: kv.Client) -> 
     assert counter_class(key="rolled")().add() == 2
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_large_state_is_copied_between_busy_actors_and_from_an_archive(group_name: str, tmp_path: Path) -> None:
     options: dict[str, Any] = {"members": 1, "config": CONFIG, "data_dir": str(tmp_path / "data")}
     store = kv.start(group_name, storage_path=str(tmp_path / "archive"), **options)
@@ -424,7 +424,7 @@ def test_the_host_knows_whether_calls_can_overlap(store: kv.Client) -> None:
     assert get(asked) == [True, False]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_threaded_actor_outlives_a_missing_store_and_the_loss_of_its_disks(
     group_name: str, data_dir: str, tmp_path: Path
 ) -> None:
@@ -449,6 +449,7 @@ def test_a_threaded_actor_outlives_a_missing_store_and_the_loss_of_its_disks(
     assert get(actor_class.remote().add.remote()) == 10
 
 
+@pytest.mark.slow
 def test_an_operator_sees_an_actor_that_is_busy_or_dead(
     store: kv.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -530,7 +531,7 @@ def test_a_timer_survives_a_kill_and_keeps_no_actor_alive(store: kv.Client, tmp_
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_failed_timer_is_named_and_repeated_and_can_end_its_actor(store: kv.Client, is_async: bool) -> None:
     class Worker:
         def __init__(self) -> None:

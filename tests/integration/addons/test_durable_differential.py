@@ -21,7 +21,7 @@ from tests.support.addons.differential.oracle import Call, Epoch, check, raised,
 from tests.support.addons.differential.subjects import SUBJECTS
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 STORE = "differential"
 CALLS = 24

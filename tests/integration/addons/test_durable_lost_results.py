@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.cluster.bare_nodes import bare_cluster
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(600)]
 
 KILL_NODE = """
 import contextlib

@@ -120,7 +120,7 @@ def test_a_threaded_actor_resumes_its_loop_and_interrupts_its_stream(tmp_path: P
     assert list(range(get(actor.stop.remote()))) == get(endless)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_an_actor_without_options_resumes_its_loop_and_interrupts_its_stream(tmp_path: Path, number: int) -> None:
     class Streaming(advised.CuredTrainer):
@@ -178,7 +178,7 @@ def test_an_async_actor_resumes_its_calls_and_its_task_and_interrupts_its_stream
     assert get(actor.get.remote("issued")) == 8 + 4 + 4
 
 
-@pytest.mark.parametrize("is_async", [pytest.param(False, marks=pytest.mark.slow_cluster), True])
+@pytest.mark.parametrize("is_async", [pytest.param(False, marks=pytest.mark.slow), True])
 @pytest.mark.long
 def test_a_retried_stream_raises_if_the_state_cannot_be_loaded(tmp_path: Path, is_async: bool) -> None:
     class Unloadable:
@@ -270,7 +270,7 @@ def operator_class(is_async: bool, farewell: Path) -> Any:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_async", [pytest.param(False, marks=pytest.mark.slow_cluster), True])
+@pytest.mark.parametrize("is_async", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_special_methods_are_calls_and_a_sync_method_returns_its_value_to_anyone(
     tmp_path: Path, is_async: bool
 ) -> None:
@@ -288,7 +288,7 @@ def test_special_methods_are_calls_and_a_sync_method_returns_its_value_to_anyone
     assert (tmp_path / "farewell").read_text() == "5"
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("is_async", [False, True])
 def test_each_step_of_a_compiled_graph_is_a_call(store: kv.Client, tmp_path: Path, is_async: bool) -> None:

@@ -95,7 +95,7 @@ def local_classes() -> Any:
 Doing, Tally, Gates = local_classes()
 
 
-@pytest.mark.parametrize("has_hook", [True, pytest.param(False, marks=pytest.mark.slow_cluster)])
+@pytest.mark.parametrize("has_hook", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_the_objects_of_init_work_before_and_after_a_crash(store: kv.Client, has_hook: bool, tmp_path: Path) -> None:
     plain_child = ray.remote(num_cpus=0)(Tally)
     durable_child = restarting(kv.durable(STORE, key=lambda n: f"child/{has_hook}/{n}")(type("Child", (Tally,), {})))
@@ -150,7 +150,7 @@ def test_the_objects_of_init_work_before_and_after_a_crash(store: kv.Client, has
     ray.kill(parent)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_the_error_is_short_and_complete_and_its_advice_works(store: kv.Client) -> None:
     child = ray.remote(num_cpus=0)(Tally)
 
@@ -191,6 +191,7 @@ def outcome(reference: Any) -> Any:
         return str(failure).partition("because ")[2][:9]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [True, False])
 def test_no_call_waits_for_a_reference_and_an_idle_actor_saves_its_outcome(store: kv.Client, is_async: bool) -> None:
     key = f"references-{is_async}"
@@ -374,7 +375,7 @@ def test_a_restart_gets_the_named_child_that_its_init_has_created_again(store: k
     ray.kill(parent)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_dead_handle_raises_rays_error_and_only_a_new_actor_replaces_it(store: kv.Client) -> None:
     @restarting
     @kv.durable(STORE, key="proxy")
@@ -410,7 +411,7 @@ def test_a_dead_handle_raises_rays_error_and_only_a_new_actor_replaces_it(store:
     ray.kill(proxy)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_restart_replaces_the_placement_groups_of_init_and_keeps_a_methods(store: kv.Client, tmp_path: Path) -> None:
     @restarting
     @kv.durable(STORE, key="groups")
@@ -462,7 +463,7 @@ def test_a_restart_replaces_the_placement_groups_of_init_and_keeps_a_methods(sto
     remove_all()
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.usefixtures("store")
 def test_a_method_has_the_signature_attribute_of_the_plain_actors_method() -> None:
     """python-statemachine reads `__signature__`, and fails if only the function behind `__wrapped__` has one."""

@@ -111,7 +111,7 @@ def full(store: kv.Client) -> Iterator[None]:
         store.set_quota(2**30)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_an_actor_without_options_and_with_large_arguments_survives_a_poison_call(
     store: kv.Client, tmp_path: Path
 ) -> None:
@@ -159,7 +159,7 @@ def test_a_detached_actor_with_a_large_argument_warns(store: kv.Client, caplog: 
     assert caplog.text.count("pass a path or a key instead") == 1
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_detached_actor_that_loads_from_a_path_restarts_without_its_creator(store: kv.Client, tmp_path: Path) -> None:
     (path := tmp_path / "data").write_bytes(bytes(200_000))
     actor_class, creator = counter_class(), ray.remote(type("Creator", (), {})).remote()
@@ -184,7 +184,7 @@ def test_a_rejected_commit_restarts_an_actor_with_a_thread_after_the_error(store
     assert pid_of(actor) != pid
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_an_actor_that_has_used_up_its_restarts_says_why_it_has_ended(store: kv.Client) -> None:
     actor_class = threaded_class(key="ended")
     actor = actor_class.options(max_restarts=1).remote()
@@ -198,7 +198,7 @@ def test_an_actor_that_has_used_up_its_restarts_says_why_it_has_ended(store: kv.
     assert get(actor_class.remote().add.remote("b")) == (["a", "b"], 1)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["constructor", "call"])
 def test_other_crash_loops_slow_down(store: kv.Client, tmp_path: Path, place: str) -> None:
     def die_five_times(here: str) -> None:
@@ -221,7 +221,7 @@ def test_other_crash_loops_slow_down(store: kv.Client, tmp_path: Path, place: st
     assert "Looping is in a crash loop, so this restart waits 1 s" in get(actor.read_log.remote())
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize(("way", "deaths"), [("static", 3), ("function", 3), ("async", 10)])
 def test_every_poison_call_ends_with_an_error(store: kv.Client, tmp_path: Path, way: str, deaths: int) -> None:
     def die(_: object = None) -> None:
@@ -263,7 +263,7 @@ def test_ray_gets_unlimited_retries_as_minus_one(store: kv.Client) -> None:
     ray.kill(counter)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_an_actor_that_restarts_without_the_store_comes_up_with_it(group_name: str, data_dir: str) -> None:
     @kv.durable(group_name, key="ticker")
     class Ticker:
@@ -303,7 +303,7 @@ def test_rays_subclass_is_an_ordinary_object_in_a_driver_and_in_another_actor(st
 
 # -- write-behind -----------------------------------------------------------------------------------------------------
 
-SLOW = pytest.mark.slow_cluster
+SLOW = pytest.mark.slow
 
 
 def write_behind_actor(kind: str, key: str, farewell: Path | None = None) -> Any:
@@ -407,7 +407,7 @@ else:
 """
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_cluster")
 @pytest.mark.parametrize("end", ["exit", "shutdown"])
 def test_no_thread_uses_ray_during_a_drivers_shutdown(end: str) -> None:

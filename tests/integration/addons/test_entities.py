@@ -222,7 +222,7 @@ def test_a_cancelled_fold_lets_no_call_overtake(journals: Any, tmp_path: Path) -
     assert get(lines) == [0, 1, 2, 3]
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [False, True])
 def test_max_pending_calls_counts_exactly_the_unfinished_calls(is_async: bool, name: str, tmp_path: Path) -> None:
     class Waiting(journal_class(is_async=True)):  # type: ignore[misc]
@@ -307,7 +307,7 @@ def test_a_kill_applies_each_call_once_and_interrupts_a_stream(journals: Any, tm
     assert get(journals["answering"].read.remote()) == []
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_stream_is_interrupted_if_its_host_is_retired_and_killed(name: str, tmp_path: Path) -> None:
     journals = kv.entities(journal_class(), name, hosts=1)
     answer = journals["ann"].answer.remote(gate := tmp_path / "gate")
@@ -321,14 +321,14 @@ def test_a_stream_is_interrupted_if_its_host_is_retired_and_killed(name: str, tm
     assert get(journals["ann"].read.remote()) == []
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_more_entities_than_eager_threads_wait_for_their_neighbours(journals: Any) -> None:
     count, neighbour = 2 * EAGER_THREADS, journals["called"].add
     calls = [journals[f"caller-{number}"].call_and_wait.remote(neighbour, number) for number in range(count)]
     assert sorted(get(calls)) == list(range(1, count + 1))
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_the_calls_of_a_dead_caller_do_not_overtake(journals: Any, tmp_path: Path) -> None:
     journal, gate = journals["orphans"], tmp_path / "gate"
 
@@ -345,7 +345,7 @@ def test_the_calls_of_a_dead_caller_do_not_overtake(journals: Any, tmp_path: Pat
     assert get(journal.read.remote()) == [0]
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_poison_entity_is_barred_and_its_neighbours_answer(name: str) -> None:
     journals = kv.entities(journal_class(), name, hosts=1)
     poison, calls = journals["poison"].die.remote(), [journals[str(number)].add.remote(0) for number in range(10)]
@@ -354,7 +354,7 @@ def test_a_poison_entity_is_barred_and_its_neighbours_answer(name: str) -> None:
     assert get(calls) == [1] * 10
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.timeout(4 * PATIENCE_S)
 def test_a_poison_timer_spares_a_long_call_and_a_deployment_lifts_the_bar(name: str, tmp_path: Path) -> None:
     journals, gate = kv.entities(journal_class(), name, hosts=1), tmp_path / "gate"
@@ -379,7 +379,7 @@ def test_a_poison_timer_spares_a_long_call_and_a_deployment_lifts_the_bar(name: 
     eventually(lambda: get(journals["eve"].read.remote()) == ["fixed"])
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_deployment_under_load_applies_each_call_once(is_async: bool, name: str, tmp_path: Path) -> None:
     journals, ids = kv.entities(journal_class(is_async=is_async), name, hosts=1), "abcdef"
@@ -462,7 +462,7 @@ kv.entities(Idle, {name!r}, ray_actor_options={{"num_cpus": {cpus}}}, start_time
 """
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("cpus", [2, 3], ids=["one host has started", "none can start"])
 def test_the_hosts_of_a_killed_deployment_end(cpus: int, name: str) -> None:
     script = KILLED_DEPLOYMENT.format(store=STORE, name=name, cpus=cpus)
@@ -477,7 +477,7 @@ def test_the_hosts_of_a_killed_deployment_end(cpus: int, name: str) -> None:
     eventually(lambda: host_count(name) == 0, 2 * PATIENCE_S)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_deployment_gets_the_resources_that_a_relocation_holds(name: str) -> None:
     """The two old hosts have 1 of the 2 CPUs, and a third actor 0.5. So one host of the relocation can start."""
 
@@ -515,7 +515,7 @@ for source in {sources!r}:
 """
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_scripts_client_is_rejected_and_works_in_a_module(name: str, tmp_path: Path) -> None:
     """For the hosts of entities, and for a durable actor. The module is the one that the guide shows."""
     [module] = [each for each in each_block(ENTITIES_PAGE, "python") if "functools.cache" in each]
@@ -529,7 +529,7 @@ def test_a_scripts_client_is_rejected_and_works_in_a_module(name: str, tmp_path:
     assert [line.partition(",")[0] for line in printed.splitlines()] == [each for each in expected for _ in range(2)]
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_map_keeps_its_order_through_a_crash_and_a_deployment(is_async: bool, name: str, tmp_path: Path) -> None:
     journals = kv.entities(journal_class(is_async=is_async), name, hosts=1)
@@ -559,7 +559,7 @@ def test_a_map_fails_only_the_row_that_cannot_be_saved(journals: Any) -> None:
     assert results == list(range(1, 600))
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_map_carries_local_classes_and_references_and_precedes_later_calls(journals: Any, tmp_path: Path) -> None:
     class Line:
         def __init__(self) -> None:
@@ -578,7 +578,7 @@ def test_a_map_carries_local_classes_and_references_and_precedes_later_calls(jou
     assert get(line.reference) == "text"
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_class_that_cannot_be_loaded_replaces_nothing(journals: Any) -> None:
     class Unloadable:
         def __reduce__(self) -> Any:
@@ -590,7 +590,7 @@ def test_a_class_that_cannot_be_loaded_replaces_nothing(journals: Any) -> None:
     assert get(journals["untouched"].add.remote(0)) == 1
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.timeout(4 * PATIENCE_S)
 def test_the_hosts_of_two_deployments_end_while_calls_and_messages_continue(name: str, store: kv.Client) -> None:
     journals, ids, old_pids = kv.entities(journal_class(), name, hosts=2), "abcdefghij", set[int]()
@@ -621,7 +621,7 @@ def test_the_hosts_of_two_deployments_end_while_calls_and_messages_continue(name
     assert host_count(name) == 1, "a retired host must end permanently, and not restart"
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.timeout(4 * PATIENCE_S)
 @pytest.mark.parametrize("keep_running", [False, True])
 def test_timers_fire_once_after_a_restore(keep_running: bool, group_name: str, data_dir: str, tmp_path: Path) -> None:
@@ -648,7 +648,7 @@ def test_timers_fire_once_after_a_restore(keep_running: bool, group_name: str, d
     journals.stop()
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_the_commands_show_a_collection_and_their_advice_brings_a_lost_host_back(name: str, tmp_path: Path) -> None:
     shell, gate = Shell(STORE), tmp_path / "gate"
     journals = kv.entities(journal_class(), name, hosts=1, live_max=2)
@@ -679,7 +679,7 @@ def test_the_commands_show_a_collection_and_their_advice_brings_a_lost_host_back
     assert not findings("problems") + findings("risks")
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.timeout(4 * PATIENCE_S)
 def test_a_recorded_run_has_each_death_of_a_host(group_name: str, data_dir: str, tmp_path: Path) -> None:
     kv.start(group_name, members=1, data_dir=data_dir, record_dir=str(tmp_path), start_timeout_s=PATIENCE_S)
@@ -695,7 +695,7 @@ def test_a_recorded_run_has_each_death_of_a_host(group_name: str, data_dir: str,
     assert is_of_actors(run.ops).all()
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_stopped_hosts_leave_no_gap_in_a_recorded_run(group_name: str, data_dir: str, tmp_path: Path) -> None:
     store = kv.start(group_name, members=1, data_dir=data_dir, record_dir=str(tmp_path), start_timeout_s=PATIENCE_S)
 
@@ -764,7 +764,7 @@ kv.entities(Wallet, sys.argv[1], hosts=1, replace="replace" in sys.argv)
 """
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_an_edited_module_runs_only_once_it_is_deployed(name: str, tmp_path: Path) -> None:
     def run_script(*arguments: str) -> str:
         command = [sys.executable, str(script), name, *arguments]
@@ -792,7 +792,7 @@ def test_an_edited_module_runs_only_once_it_is_deployed(name: str, tmp_path: Pat
     assert get(ann.read.remote()) == 1000
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("shares_a_global", [False, True])
 def test_entities_with_frames_that_load_at_once_are_not_rejected(shares_a_global: bool, name: str) -> None:
     """With a global, each load searches the host's memory for callbacks."""
@@ -815,7 +815,7 @@ def test_entities_with_frames_that_load_at_once_are_not_rejected(shares_a_global
         reports.stop()
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(psutil, "heap_trim"), reason="this allocator cannot return memory")
 @pytest.mark.parametrize("is_in_a_cycle", [False, True])
 def test_a_host_returns_the_memory_of_entities_that_sleep_after_a_map(is_in_a_cycle: bool, name: str) -> None:
@@ -838,7 +838,7 @@ def test_a_host_returns_the_memory_of_entities_that_sleep_after_a_map(is_in_a_cy
     eventually(lambda: process.memory_info().rss - empty_bytes < filled_bytes / 3, 60)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_permit_that_another_call_has_released_exists_once_after_a_stop(name: str) -> None:
     @kv.durable(store=STORE)
     class Slots:

@@ -258,13 +258,14 @@ def service(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Service]
 
 both_kinds = pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 only_on_ray = pytest.mark.parametrize(
-    "service", [pytest.param("ray", marks=[pytest.mark.cluster, pytest.mark.slow_cluster])], indirect=True
+    "service", [pytest.param("ray", marks=[pytest.mark.cluster, pytest.mark.slow])], indirect=True
 )
 
 
 # -- sleep ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_timer_finds_no_transient_attribute_of_an_entity_that_has_slept(service: Service) -> None:
     service.deploy("old", is_async=False, idle_s=0.2)
     get(service.ann.later.remote("note_cache", delay_s=1))
@@ -376,6 +377,7 @@ def test_the_retry_of_a_call_does_not_run_after_deletions(is_async: bool, method
 # -- deployments ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @both_kinds
 def test_a_deployment_waits_for_a_tool_and_a_stream(is_async: bool, service: Service) -> None:
     service.deploy("old", is_async=is_async)
@@ -420,6 +422,7 @@ def test_a_later_call_on_the_old_host_attracts_only_its_own_callbacks(service: S
     assert [get(tool), get(later)] == [("old", -10), ("new", -10)]
 
 
+@pytest.mark.slow
 @both_kinds
 def test_the_next_call_after_the_timeout_forces_the_move(is_async: bool, service: Service) -> None:
     service.deploy("old", is_async=is_async)
@@ -455,7 +458,7 @@ def test_a_call_that_was_queued_before_the_deployment_forces_the_move_too(servic
     assert [get(tool), get(queued)] == [("new", -10)] * 2
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_forced_move_restarts_a_host_whose_event_loop_is_blocked(service: Service) -> None:
     service.deploy("old", is_async=True)
     blocker = service.ann.block_the_loop.remote()

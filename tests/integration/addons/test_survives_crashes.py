@@ -54,7 +54,7 @@ def test_a_global_random_seed_is_found_with_its_crash_point_and_attribute() -> N
     assert "call it with kv.send. Or mark its method with @kv.once" in str(failure)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_drivers")
 def test_a_transient_attribute_is_a_suspect_and_passes_once_it_is_saved() -> None:
     def stepper(*transient: str) -> type:
@@ -74,6 +74,7 @@ def test_a_transient_attribute_is_a_suspect_and_passes_once_it_is_saved() -> Non
     assert survives(stepper(), three_steps, **options)
 
 
+@pytest.mark.slow
 def test_each_run_has_fresh_state_and_names_and_never_reaches_the_real_store() -> None:
     def scenario(parent: Any) -> None:
         assert three_steps(parent) == [[1], [1, 2], [1, 2, 3]]
@@ -93,7 +94,7 @@ def test_each_run_has_fresh_state_and_names_and_never_reaches_the_real_store() -
     assert {row["state"] for row in ray.util.placement_group_table().values() if row["name"] == "kept"} == {"REMOVED"}
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_drivers")
 def test_a_start_in_a_run_is_checked_and_its_limits_apply_unless_the_test_has_others() -> None:
     def scenario(actor: Any) -> None:
@@ -107,7 +108,7 @@ def test_a_start_in_a_run_is_checked_and_its_limits_apply_unless_the_test_has_ot
         survives(subjects.OwnSeed, scenario, config=kv.Config(raft=FAST, limits=kv.Limits(value_bytes_max=2**22)))
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_drivers")
 def test_containers_that_are_saved_as_diffs_pass() -> None:
     @dataclass(frozen=True)
@@ -127,7 +128,7 @@ def test_containers_that_are_saved_as_diffs_pass() -> None:
     assert len(survives(Visits, three_steps, max_crashes=2, seed=1)) == 2
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_drivers")
 class TestOutsideCI:
     def test_a_count_in_a_global_is_found_although_no_call_commits(self) -> None:
@@ -238,7 +239,7 @@ Tracker: passed; 7 of 7 crash points were tested
 """
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize(("test", "import_mode"), [("tracker", "prepend"), ("sampler", "importlib")])
 def test_a_sound_class_passes_and_the_guides_class_fails_as_shown(test: str, import_mode: str, tmp_path: Path) -> None:
     """This pytest starts a Ray of its own, whose workers do not have the test's folder on their path."""
@@ -269,7 +270,7 @@ kv.testing.assert_survives_crashes(Reader, scenario, max_crashes=1, compare_with
 """
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_the_runs_get_the_runtime_environment_of_the_tests_job(tmp_path: Path) -> None:
     (tmp_path / "app").mkdir()
     (tmp_path / "app" / "note.txt").write_text("sent")
@@ -277,7 +278,7 @@ def test_the_runs_get_the_runtime_environment_of_the_tests_job(tmp_path: Path) -
     subprocess.run([sys.executable, "-c", WITH_RUNTIME_ENV], cwd=tmp_path, env=variables, check=True)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_drivers")
 def test_write_behind_is_turned_off_and_the_test_says_so_and_supplies_a_name() -> None:
     @kv.durable(write_behind_s=3600, across_jobs=True)

@@ -25,7 +25,7 @@ from tests.support.cluster.world import FAST, PATIENCE_S
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.long,
-    pytest.mark.slow_cluster,
+    pytest.mark.slow,
     pytest.mark.usefixtures("forked_drivers"),
 ]
 

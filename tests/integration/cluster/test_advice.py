@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.cluster.world import run_scenario
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 
 def test_each_state_has_its_own_command_and_the_command_works(data_dir: str) -> None:

@@ -49,7 +49,7 @@ def problems(name: str) -> str:
     return " ".join(found.problems)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_bucket_that_fails_fails_only_the_flush(group_name: str, data_dir: str, s3: S3) -> None:
     place = {"storage_path": s3.uri, "archive": kv.ArchiveConfig(storage_options=s3.options, upload_every_s=NEVER_S)}
     kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG, **place).close()
@@ -145,6 +145,7 @@ def test_flushes_survive_a_leaders_death_and_fail_once_the_store_is_superseded(
     kv.admin.save_snapshot(name, str(tmp_path / "backup"))
 
 
+@pytest.mark.slow
 def test_any_state_machine_flushes_and_a_drained_member_uploads(group_name: str, data_dir: str, tmp_path: Path) -> None:
     name, uri = group_name, str(tmp_path / "archive" / group_name)
     place = {"storage_path": tmp_path / "archive", "archive": raft_actors.ArchiveConfig(upload_every_s=NEVER_S)}

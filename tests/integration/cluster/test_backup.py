@@ -289,7 +289,7 @@ class TestRecover:
                 finally:
                     ray.kill(old, no_restart=True)
 
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     def test_recover_asks_for_confirmation_and_completes_an_interrupted_recovery(
         self, ray_cluster: None, data_dir: str, tmp_path: Path
     ) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.cluster.bare_nodes import bare_cluster, python_without_our_packages
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(600)]
 
 ON_A_LONE_HEAD = """
 kv.start("early", members=1, start_timeout_s=None).put("k", 1, timeout_s=None)

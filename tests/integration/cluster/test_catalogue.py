@@ -15,7 +15,7 @@ from tests.support.catalogue.all_rows import ALL_ROWS
 from tests.support.catalogue.ray_lab import RayLabs
 from tests.support.catalogue.row import Row
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 
 def kind(row: Row) -> tuple[bool, int, int, bool]:

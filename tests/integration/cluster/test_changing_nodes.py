@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.cluster.world import run_scenario
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

@@ -185,7 +185,7 @@ class TestManagementCommands:
 
 @pytest.mark.long
 class TestUnhealthyStore:
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     def test_a_stopped_member_is_seen_by_doctor_and_runs_again_when_restarted(
         self, shell: Shell, module_data_dir: str
     ) -> None:
@@ -199,7 +199,7 @@ class TestUnhealthyStore:
         assert [row["state"] for row in shell.rows("restart-member", "2")] == ["running"]
         assert eventually(lambda: all_running(shell.name))
 
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     @pytest.mark.long
     def test_without_a_majority_status_and_writes_fail(self, shell: Shell) -> None:
         stopped = [member.pid for member in eventually(lambda: all_running(shell.name))[:2] if member.pid]
@@ -216,7 +216,7 @@ class TestUnhealthyStore:
                 os.kill(pid, signal.SIGCONT)
         assert int(shell.out("put", "k", "v", "--timeout", "30")) > 0
 
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     @pytest.mark.long
     def test_shutdown_keeps_the_data_and_only_delete_data_removes_it(self, group_name: str, data_dir: str) -> None:
         shell = Shell(group_name)
@@ -231,7 +231,7 @@ class TestUnhealthyStore:
         assert not (Path(data_dir) / group_name).exists()
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.long
 def test_one_cli_process_reads_what_another_wrote(shell: Shell) -> None:
     def raft_kv(*words: str) -> str:
@@ -253,7 +253,7 @@ def test_one_cli_process_reads_what_another_wrote(shell: Shell) -> None:
 UNSENT, REJECTED = "`export RAY_AUTH_MODE=token`", "rejected the token"
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("mode", "said"),

@@ -14,7 +14,7 @@ import pytest
 from tests.support.cluster.bare_nodes import BareCluster, bare_cluster
 from tests.support.other_user import NOBODY, as_user, needs_other_user, shared_folder
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow_cluster, needs_other_user, pytest.mark.usefixtures("a_real_disk")]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, needs_other_user, pytest.mark.usefixtures("a_real_disk")]
 
 RAY_USER = 54321
 HELPERS = """

@@ -135,6 +135,7 @@ class TestHolderFailures:
             each.end()
         ray.kill(holder)
 
+    @pytest.mark.slow
     def test_a_suspended_block_cannot_overwrite_its_successor(self, store: kv.Client) -> None:
         writing = write_late.remote("block")
         process = psutil.Process(store.wait_for("block/pid", timeout_s=SLOW_S))
@@ -165,7 +166,7 @@ class TestHolderFailures:
             assert [change.value for change in seen] == [0, 0, 1, 1, None]
             assert [change.version for change in seen] == sorted({change.version for change in seen})
 
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     def test_a_holder_keeps_its_leases_while_all_servers_are_suspended(self, store: kv.Client) -> None:
         """Log time stops while no server takes renewals. Only a holder that checks `alive` during the stall gives its
         lease up."""
@@ -191,6 +192,7 @@ class TestHolderFailures:
 
 
 class TestShutdown:
+    @pytest.mark.slow
     def test_shutdown_records_the_elapsed_log_time(self, group_name: str, data_dir: str) -> None:
         """Leases expire by *log time*, the clock that leaders stamp on log entries. An idle store writes such an entry
         only every 2 s, so only an entry written at shutdown can have shortened this lease."""
@@ -209,7 +211,7 @@ class TestShutdown:
 
 
 class TestManyCallers:
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     def test_a_release_is_not_delayed_by_1500_waiters_of_a_semaphore(self, store: kv.Client) -> None:
         """Waiters must not use up the capacity that a release needs, or they would wait forever."""
 

@@ -73,7 +73,7 @@ def test_the_demo_ends_on_one_screen_with_the_cost_of_each_fault(output: str) ->
         assert fault == "none" or re.search(rf"^ *{fault} +[\d.]+ m?s: \d+ % \w", ending, re.MULTILINE), ending
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.usefixtures("a_real_disk")
 def test_nothing_is_lost_with_an_actor_a_worker_or_all_disks(tmp_path: Path) -> None:
     output = run_demo(tmp_path, "--all")

@@ -26,6 +26,7 @@ def rejected(path):
     return pytest.raises(kv.ConfigError, match=re.escape(f"give storage_path='{path}'"))
 
 
+@pytest.mark.slow
 def test_a_start_must_name_the_archive_or_detach_it(group_name, data_dir, options, tmp_path):
     first, second = tmp_path / "first", tmp_path / "second"
     kv.start(group_name, members=1, storage_path=first, **options).put("epoch", 1)

@@ -29,7 +29,7 @@ from tests.support.cluster.world import (
     save_snapshot,
 )
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 CYCLES = 20
 DEADLINE_S = 30.0

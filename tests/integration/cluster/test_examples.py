@@ -59,12 +59,12 @@ def printed_by(program: Path, environment: dict[str, str]) -> str:
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda path: path.name)
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_example_prints_what_its_text_says(example: Path, environment: dict[str, str]) -> None:
     assert printed_by(example, environment) == PRINTS[example.name]
 
 
-@pytest.mark.parametrize("runs", [1, pytest.param(2, marks=pytest.mark.slow_cluster)])
+@pytest.mark.parametrize("runs", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_the_first_program_prints_what_its_page_says(runs: int, tmp_path: Path, environment: dict[str, str]) -> None:
     code, output = blocks(FIRST_PAGE, "python"), blocks(FIRST_PAGE, "text")
     assert "SIGKILL" in code, "the page shows no example that kills the leader"
@@ -86,7 +86,7 @@ def test_the_readmes_program_runs_as_pasted(tmp_path: Path, environment: dict[st
 
 
 @pytest.mark.parametrize(
-    "left_out", [pytest.param(MANY_STARTS, id="most pages"), pytest.param((), id="all", marks=pytest.mark.slow_cluster)]
+    "left_out", [pytest.param(MANY_STARTS, id="most pages"), pytest.param((), id="all", marks=pytest.mark.slow)]
 )
 def test_the_quickstart_and_the_guide_print_what_they_say(
     left_out: tuple[str, ...], tmp_path: Path, environment: dict[str, str]

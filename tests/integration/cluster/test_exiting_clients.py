@@ -116,7 +116,7 @@ def submits(injector: faults.Faults, label: str) -> int:
         pytest.param(
             ["exit_actor-far", "async-near", "async-far", "dropped-near", "dropped-far", "shared-far"],
             id="rare",
-            marks=pytest.mark.slow_cluster,
+            marks=pytest.mark.slow,
         ),
     ],
 )
@@ -158,6 +158,7 @@ def test_a_task_that_dies_right_after_a_write_is_a_gap_with_its_label(
     assert ["1 client process ('crasher')" in gap for gap in run.gaps] == [True]
 
 
+@pytest.mark.slow
 def test_a_worker_that_dies_after_a_write_in_an_exit_handler_is_a_gap(
     group_name: str, data_dir: str, tmp_path: Path
 ) -> None:
@@ -182,7 +183,7 @@ def test_a_worker_that_dies_after_a_write_in_an_exit_handler_is_a_gap(
     assert (analysis.check_run(run).judgement, len(run.gaps)) == (analysis.Judgement.UNKNOWN, 1)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_idle_workers_and_a_driver_that_exits_are_no_gap(group_name: str, data_dir: str, tmp_path: Path) -> None:
     """There are more workers than CPUs, so Ray reaps some of them."""
     worker_count = int(ray.cluster_resources()["CPU"]) + 2
@@ -212,7 +213,7 @@ def test_idle_workers_and_a_driver_that_exits_are_no_gap(group_name: str, data_d
     assert (run.gaps, analysis.check_run(run).judgement) == ([], analysis.Judgement.OK)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_client_that_closes_delivers_its_counts(group_name: str, data_dir: str, tmp_path: Path) -> None:
     with start(group_name, data_dir, tmp_path, has_faults=True):
         injector = faults.connect(group_name, timeout_s=PATIENCE_S)
@@ -223,7 +224,7 @@ def test_a_client_that_closes_delivers_its_counts(group_name: str, data_dir: str
         assert submits(injector, "closing") >= 20
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_without_the_private_names_a_worker_delivers_its_rows_or_leaves_a_gap(
     group_name: str, data_dir: str, tmp_path: Path
 ) -> None:
@@ -237,7 +238,7 @@ def test_without_the_private_names_a_worker_delivers_its_rows_or_leaves_a_gap(
     assert (run.meta["clients_cut_off"], run.meta["labels_cut_off"]) == (1, ["unhooked-far"])
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("exits", [False, True], ids=["dropped", "exit_actor"])
 def test_an_actors_del_methods_reach_the_store_and_a_cycle_delays_no_clean_up(
     group_name: str, data_dir: str, tmp_path: Path, exits: bool
@@ -284,7 +285,7 @@ def test_an_actors_del_methods_reach_the_store_and_a_cycle_delays_no_clean_up(
         eventually((tmp_path / "has exited").exists, EXIT_S)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_an_exit_handlers_write_fails_at_once_beside_a_follower(group_name: str, data_dir: str, tmp_path: Path) -> None:
     def work_beside_followers() -> None:
         store = kv.connect(group_name, timeout_s=PATIENCE_S)
@@ -305,7 +306,7 @@ def test_an_exit_handlers_write_fails_at_once_beside_a_follower(group_name: str,
         eventually((tmp_path / "has read None").exists, EXIT_S)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_labelled_client_connects_and_closes_while_the_injector_is_frozen(
     group_name: str, data_dir: str, tmp_path: Path
 ) -> None:
@@ -323,6 +324,7 @@ def test_a_labelled_client_connects_and_closes_while_the_injector_is_frozen(
             injector.resume()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["open", "closes", "durable"])
 def test_the_last_rows_of_exiting_actors_are_sent_with_different_task_ids(
     group_name: str, data_dir: str, tmp_path: Path, ending: str
@@ -371,7 +373,7 @@ def test_the_last_rows_of_exiting_actors_are_sent_with_different_task_ids(
     assert len(set(noted)) == len(noted)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["connect", "status"])
 def test_after_a_public_call_exiting_actors_call_others_with_different_task_ids(
     group_name: str, data_dir: str, tmp_path: Path, call: str

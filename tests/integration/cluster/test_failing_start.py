@@ -26,7 +26,7 @@ from tests.support import error_cases
 from tests.support.cluster.shell import Shell
 from tests.support.cluster.world import FAST, Tally, actors_of, eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 CONFIG = kv.Config(raft=FAST)
 NEVER_S = 600.0

@@ -36,6 +36,7 @@ def bench(words: str, tmp_path: Path, exit_code: int = 0) -> tuple[list[dict[str
     return json.loads(result.stdout), analysis.load_run(path), (path / "report.html").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_pixels")
 def test_a_sweep_has_a_row_for_each_share_even_if_all_calls_are_lost(tmp_path: Path) -> None:
     rows, run, report = bench("--drop 0,1 --seconds 1 --members 1", tmp_path)
@@ -52,7 +53,7 @@ def test_a_sweep_has_a_row_for_each_share_even_if_all_calls_are_lost(tmp_path: P
     assert run.ops.dropna(subset="fault")["client"].tolist() == ["step-1"] * 50 + ["step-2"] * 50
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_each_dropped_call_has_its_row_although_the_run_ends_before_the_call_fails(tmp_path: Path) -> None:
     with kv.start("drops", data_dir=str(tmp_path / "data"), faults=True, record_dir=str(tmp_path / "runs")) as store:
         try:
@@ -66,7 +67,7 @@ def test_each_dropped_call_has_its_row_although_the_run_ends_before_the_call_fai
     assert (run.rpcs["outcome"] == "dropped").sum() == analysis.detail(run.faults, "touched").sum() > 10
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_rates_and_delays_are_swept_together_on_a_store_with_the_given_setting(tmp_path: Path) -> None:
     words = "--workload put --rate 20,40 --seconds 1 --delay 0,25 --members 1 --raft heartbeat_interval_ms=100"
     rows, run, report = bench(words, tmp_path)
@@ -86,7 +87,7 @@ def test_each_killed_leader_has_its_election_and_its_gap(tmp_path: Path) -> None
     assert "What the repeated fault cost" in report
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_ctrl_c_gives_the_results_so_far_and_causes_no_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def calls(setup: Setup, rate: float) -> Iterator[PlannedCall]:
         yield from [PlannedCall("put", "a", 1, 0)] * 10
@@ -98,7 +99,7 @@ def test_ctrl_c_gives_the_results_so_far_and_causes_no_failure(tmp_path: Path, m
     assert "ClientClosed" not in set(run.ops["error"])
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_pixels")
 def test_each_seed_and_number_of_members_gets_a_store_on_ray(tmp_path: Path) -> None:
     places = [f"--record-dir={tmp_path / 'runs'}", f"--data-dir={tmp_path / 'data'}"]
@@ -111,7 +112,7 @@ def test_each_seed_and_number_of_members_gets_a_store_on_ray(tmp_path: Path) -> 
     assert "simulated" not in next(tmp_path.glob("runs/*/report.html")).read_text()
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_seeds_give_the_same_results_as_ray_tasks_and_their_runs_come_here(tmp_path: Path) -> None:
     words = ["bench", "--simulate", "--seeds=2", "--drop=0.1", "--seconds=1", "--format=json"]
     invoke = CliRunner(catch_exceptions=False).invoke
@@ -121,7 +122,7 @@ def test_seeds_give_the_same_results_as_ray_tasks_and_their_runs_come_here(tmp_p
     assert [analysis.load_run(path).meta["seed"] for path in sorted(tmp_path.glob("tasks/*/seed-*"))] == [0, 1]
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_the_manuals_program_prints_and_draws_a_sweep(tmp_path: Path) -> None:
     assert len(SWEEP.read_text().splitlines()) < 50
     program = tmp_path / SWEEP.name
@@ -132,7 +133,7 @@ def test_the_manuals_program_prints_and_draws_a_sweep(tmp_path: Path) -> None:
     assert (tmp_path / "sweep.png").stat().st_size > 10_000
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "drawn", "expected"),
     [
@@ -155,7 +156,7 @@ def test_ten_lines_of_an_example_draw_their_figure(name: str, drawn: str, expect
     assert json.loads(printed.splitlines()[-1]) == expected
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("stop_s", [4, 0])
 def test_stopping_the_bench_and_its_ray_disturbs_that_step_alone(stop_s: int, tmp_path: Path) -> None:

@@ -98,7 +98,7 @@ class TestConnecting:
             peer = ray.get_actor(f"raft:{group_name}:peer:0", namespace=NAMESPACE)
             assert [name for name in dir(peer) if "fault" in name or "set_rules" in name] == []
 
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     def test_a_restart_with_faults_accepts_them_as_the_error_advises(self, group_name: str, data_dir: str) -> None:
         kv.start(group_name, members=1, data_dir=data_dir).put("kept", 1)
         with pytest.raises(FaultFailed, match="shut it down, and start it again with faults=True"):
@@ -220,7 +220,7 @@ class TestLinks:
         assert c1.get(key, timeout_s=PATIENT_S) == "".join(f"{number}," for number in range(10))
         assert sum(row["duplicated"] for row in injector.counts()) > 0
 
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     def test_on_an_unreliable_network_four_calls_in_five_succeed(self, injector: Faults) -> None:
         """81 % should succeed. With 2,000 calls, chance alone leaves the range of 75 to 85 % once in 400,000 runs."""
 
@@ -238,7 +238,7 @@ class TestLinks:
         kept = [1 - legs[part, "dropped"] / legs[part, "offered"] for part in Part]
         assert 0.75 < kept[0] * kept[1] < 0.85
 
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     @pytest.mark.long
     def test_a_member_that_comes_up_in_a_partition_does_not_talk_across_it(self, injector: Faults) -> None:
         """The rules apply even to the member's first message, its hello."""
@@ -321,7 +321,7 @@ class TestProcesses:
         c1.put("killed", 1, timeout_s=PATIENT_S)
         eventually(lambda: all_running(NAME) and row_of(NAME, victim).pid != pid)
 
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     def test_disks_slower_than_the_election_timeout_elect_a_leader(self, group_name: str, data_dir: str) -> None:
         with kv.start(group_name, data_dir=data_dir, faults=True) as store, faults.connect(group_name) as injector:
             for member in ALL:
@@ -331,7 +331,7 @@ class TestProcesses:
             store.put("key", 2, timeout_s=PATIENCE_S)
             assert store.get("key", timeout_s=PATIENCE_S) == 2
 
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     def test_a_member_killed_with_stay_down_runs_only_after_restart(self, injector: Faults, c1: kv.Client) -> None:
         down = others_of_three(leader_of(NAME))[0]
         for _ in range(2):  # the second kill hits the process that waits for the directory
@@ -349,7 +349,7 @@ class TestProcesses:
         injector.kill(f"s{down}")
         assert down in injector.subscribers(), "what was killed before is not this one"
 
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     def test_the_keeper_recreates_removed_actors(self, injector: Faults, c1: kv.Client) -> None:
         gone = others_of_three(leader_of(NAME))[0]
         pids = row_of(NAME, gone).pid, row_of(NAME, gone).server_pid
@@ -403,7 +403,7 @@ class TestProcesses:
         assert injector.resume(stopped)
         assert stopped in injector.subscribers(), "and it obeys, though it was isolated while it stood still"
 
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     def test_a_stopped_process_continues_though_the_injector_is_dead(self, group_name: str, data_dir: str) -> None:
         with kv.start(group_name, members=1, data_dir=data_dir, faults=True) as store:
             injector = faults.connect(group_name)
@@ -500,7 +500,7 @@ def contents_of(run: Run) -> dict[str, object]:
 
 
 class TestFaultRecords:
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     @pytest.mark.long
     def test_one_experiment_gives_the_same_run_on_ray_and_in_a_simulation(
         self, group_name: str, data_dir: str, tmp_path: Path
@@ -589,7 +589,7 @@ def test_a_follower_catches_up_although_the_snapshots_sender_dies(injector: Faul
     eventually(lambda: (row_of(NAME, behind).last_applied or 0) >= newest)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.long
 def test_a_full_object_store_only_delays_a_snapshot_transfer(injector: Faults, c1: kv.Client) -> None:
     """Ray spills to disk, and the lagging member still catches up."""
@@ -621,7 +621,7 @@ def test_a_damaged_member_is_replaced_and_a_wiped_one_does_not_rejoin(store: kv.
     assert store.get("k7", timeout_s=PATIENT_S) == "x" * 100
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_kill_node_removes_one_of_three_nodes_and_the_store_continues(module_data_dir: str) -> None:
     """The injector must refuse to kill its own node."""
     printed = run_script(

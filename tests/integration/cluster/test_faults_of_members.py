@@ -10,7 +10,7 @@ from raft_actors import FaultFailed, faults, kv
 from raft_actors.faults import Faults
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 NAME = "faulted-members"
 

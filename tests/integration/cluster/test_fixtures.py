@@ -49,7 +49,7 @@ def test_a_store_that_runs_is_neither_used_nor_removed(store: kv.Client) -> None
     assert store.get("precious") == 1
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_client_or_a_durable_object_never_reaches_the_next_tests_store(ray_cluster: None) -> None:
     @kv.durable(store="twice")
     class Tickets:
@@ -107,7 +107,7 @@ class TestTheFixture:
 
 
 @pytest.mark.long
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_eight_tasks_make_400_distinct_trials_while_the_leader_is_killed(store: kv.Client) -> None:
     from raft_actors.optuna import JournalBackend  # the quick tests of this file also run without it
 

@@ -12,7 +12,7 @@ import pytest
 from tests.support.cluster.world import REPOSITORY
 from tests.support.mounts import require_mount_namespace
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(300)]
 
 MOUNT = 'mount -t tmpfs -o size=24m,mode=700 none "$0" && exec "$@"'
 

@@ -82,6 +82,7 @@ class TestAReplicatedCounterLosesNothing:
         load.check(counts(group))
         assert {status.pid for status in group.status()}.isdisjoint(pids)
 
+    @pytest.mark.slow
     def test_the_leaders_application_reports_its_peers_death_to_the_followers(self, group: raft_actors.Group) -> None:
         """Without the report, the followers would wait for their election timeout."""
 
@@ -257,6 +258,7 @@ def open_memory(
 
 
 class TestCustomStorage:
+    @pytest.mark.slow
     def test_a_group_on_in_memory_storage_writes_no_file(self, group_name: str, tmp_path: Path) -> None:
         with raft_actors.start(
             group_name, Tally, members=1, data_dir=str(tmp_path), config=FAST, storage=open_memory

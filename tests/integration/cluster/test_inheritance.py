@@ -27,7 +27,7 @@ from tests.support.cluster.world import (
     shutting_down,
 )
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 CONFIG = kv.Config(raft=FAST)
 

@@ -36,7 +36,7 @@ from tests.support.cluster.world import (
     shutting_down,
 )
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 NAME = "intercepted"
 PATIENT = RaftConfig(

@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.long]
 CONFIG = kv.Config(raft=FAST)
 NEVER = kv.ArchiveConfig(upload_every_s=3600)
 UNFLUSHED = "the archive may lack the last writes"
-SLOW = pytest.mark.slow_cluster
+SLOW = pytest.mark.slow
 TERMINATE = "os.kill(os.getpid(), signal.SIGTERM); time.sleep(100)"  # the signal ends the sleep
 PRELUDE = """
 import os, signal, sys, time, ray, raft_actors
@@ -71,6 +71,7 @@ def driver(name: str, source: str) -> subprocess.CompletedProcess[str]:
     return python("-c", f"{PRELUDE}ray.init()\n{textwrap.dedent(source)}", name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ending", "code"),
     [

@@ -15,7 +15,7 @@ from raft_actors.cluster.caller.membership import Members
 from tests.support.cluster.without_head import NAME, complaints
 from tests.support.cluster.world import run_scenario
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

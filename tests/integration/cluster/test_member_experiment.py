@@ -20,7 +20,7 @@ from raft_actors.network.names import recorder_name
 from tests.support.cluster.world import PATIENCE_S, actors_of, eventually, leader_of
 from tests.support.repository.blocks import FAULTS_PAGE, each_block
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow_cluster, pytest.mark.usefixtures("ray_cluster")]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.usefixtures("ray_cluster")]
 
 PAGE = FAULTS_PAGE.parents[1] / "raft-by-experiment.md"
 

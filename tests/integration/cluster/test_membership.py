@@ -120,7 +120,7 @@ class TestALostDisk:
                 stopped.resume()
         running.check(counted.counts())
 
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     def test_the_keeper_replaces_a_lost_member_after_replace_after_s(self, group_name: str, data_dir: str) -> None:
         with raft_actors.start(group_name, Tally, data_dir=data_dir, config=FAST, replace_after_s=5) as group:
             counted = Counted(group)
@@ -136,6 +136,7 @@ class TestALostDisk:
             running.check(counted.counts())
             assert shape(counted.members) == VOTERS
 
+    @pytest.mark.slow
     def test_a_restarted_keeper_completes_an_interrupted_replacement(
         self, counted: Counted, module_data_dir: str
     ) -> None:
@@ -153,7 +154,7 @@ class TestALostDisk:
         after = set(Path(module_data_dir, name).glob(f"{lost}.aside-*"))
         assert after > before, "the old directory was never added again, and not deleted either"
 
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     def test_the_suspended_process_of_a_replaced_member_changes_nothing_when_it_resumes(self, counted: Counted) -> None:
         name, members = counted.group.name, counted.members
         with load(counted) as running:
@@ -192,6 +193,7 @@ class TestAddingAndRemoving:
         assert running.unknown == [], "a leader that is removed hands over before it goes"
         assert shape(counted.members) == [(1, "voter"), (2, "voter")]
 
+    @pytest.mark.slow
     def test_membership_changes_survive_a_restart_of_the_group(self, group_name: str, data_dir: str) -> None:
         with kv.start(group_name, data_dir=data_dir, config=CONFIG) as store:
             version = store.put("before", 1)
@@ -224,6 +226,7 @@ def trio(ray_cluster: None, module_data_dir: str) -> Iterator[str]:
 
 
 class TestTheCommands:
+    @pytest.mark.slow
     def test_each_member_command_of_the_cli_works(self, trio: str) -> None:
         def run(*words: str, code: int = 0) -> tuple[str, str]:
             result = CliRunner().invoke(cli, ["--name", trio, *words, "--format", "json"], prog_name="raft-kv")
@@ -274,6 +277,7 @@ class TestRejections:
         with pytest.raises(raft_actors.UnknownStore):
             kv.membership("nobody").list()
 
+    @pytest.mark.slow
     def test_removing_the_last_voter_or_a_member_needed_for_the_quorum_is_rejected(self, trio: str) -> None:
         """Must be the last test on the shared store, because it leaves one member."""
         with kv.connect(trio) as store:

@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.cluster.world import REPOSITORY
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(300)]
 
 WITH_A_FAKED_CGROUP = ("unshare", "-rm", "sh", "-c", 'mount -t tmpfs none /sys/fs/cgroup && exec "$@"', "-")
 LATE_S = 5.5

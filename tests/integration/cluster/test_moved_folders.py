@@ -45,7 +45,7 @@ def move(root: Path, name: str, what: str) -> Path:
 
 
 def slow(*values: object) -> object:
-    return pytest.param(*values, marks=pytest.mark.slow_cluster)
+    return pytest.param(*values, marks=pytest.mark.slow)
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_the_store_keeps_every_key_and_the_moved_copy_is_rejected(
     assert (store.get("a"), store.get("b")) == (1, 2 if "write" in then else None)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_an_archive_does_not_admit_the_moved_copy(group_name: str, data_dir: str, tmp_path: Path) -> None:
     root, options = Path(data_dir, "root"), {"members": 1, "storage_path": str(tmp_path), "config": CONFIG}
     kv.start(group_name, data_dir=str(root), **options).put("a", 1)
@@ -93,7 +93,7 @@ def test_an_archive_does_not_admit_the_moved_copy(group_name: str, data_dir: str
     assert kv.start(group_name, data_dir=str(root), **options).get("a") == 1
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_the_advice_to_go_back_to_the_moved_copy_works(group_name: str, data_dir: str) -> None:
     root = Path(data_dir, "root")
     started(group_name, root, 3)
@@ -108,7 +108,7 @@ def test_the_advice_to_go_back_to_the_moved_copy_works(group_name: str, data_dir
     eventually(lambda: all_running(group_name))
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_one_outdated_directory_of_three_fails_its_member_until_that_is_replaced(
     group_name: str, data_dir: str
 ) -> None:
@@ -126,7 +126,7 @@ def test_one_outdated_directory_of_three_fails_its_member_until_that_is_replaced
     eventually(lambda: all_running(group_name))
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [1, 3])
 def test_after_a_crash_that_precedes_the_check_a_shutdown_fails_and_the_moved_copy_is_current(
     group_name: str, data_dir: str, members: int

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.cluster.world import run_scenario
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 SILENT_S = 20.0
 """How long the keeper waits for a silent node. A move must not incur this wait."""

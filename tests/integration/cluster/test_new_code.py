@@ -69,7 +69,7 @@ def bank(fee: int, *, validates: bool = False, **attributes: object) -> Any:
     return Bank
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_every_entrance_takes_only_what_is_bytes_like(group_name: str, data_dir: str) -> None:
     with raft_actors.start(group_name, bank(0), members=1, data_dir=data_dir) as group:
         entrances: list[Any] = [
@@ -87,7 +87,7 @@ def test_every_entrance_takes_only_what_is_bytes_like(group_name: str, data_dir:
         assert entrances[1](memoryview(b"1")) == b"4"
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_class_defined_in_a_function_gets_no_false_warning(
     group_name: str, data_dir: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -95,7 +95,7 @@ def test_a_class_defined_in_a_function_gets_no_false_warning(
     assert "has no effect" not in caplog.text
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_callers_learn_where_apply_raised_and_a_start_retries_all_but_diverged_members(
     group_name: str, data_dir: str
 ) -> None:
@@ -128,7 +128,7 @@ def hang(*_: object) -> None:
 HANGS_AT = rf"at \S*test_new_code.py:{hang.__code__.co_firstlineno + 1}"
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_an_apply_that_hangs_is_named_and_the_advice_works(group_name: str, data_dir: str) -> None:
     def apply(self: Any, index: int, command: bytes) -> None:
         hang()
@@ -152,7 +152,7 @@ def test_an_apply_that_hangs_is_named_and_the_advice_works(group_name: str, data
         assert group.query(b"") == b"100"
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_an_apply_that_hangs_with_the_gil_is_reported_without_its_line(group_name: str, data_dir: str) -> None:
     def apply(self: Any, index: int, command: bytes) -> None:
         ctypes.PyDLL(None).sleep(600)  # unlike CDLL, this keeps the GIL
@@ -163,7 +163,7 @@ def test_an_apply_that_hangs_with_the_gil_is_reported_without_its_line(group_nam
     group.shutdown(flush=False, flush_timeout_s=1)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("has_archive", [False, True])
 def test_a_timeout_limits_a_shutdown_whose_snapshot_hangs(
     group_name: str, data_dir: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, has_archive: bool
@@ -225,7 +225,7 @@ def test_after_a_shutdown_new_code_changes_no_old_result_even_on_a_lagging_membe
     assert "runs version 1 of its state machine" in caplog.text
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["disks", "archive"])
 def test_after_a_crash_another_version_is_refused_and_both_cures_work(
     group_name: str, data_dir: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, source: str
@@ -260,7 +260,7 @@ def test_after_a_crash_another_version_is_refused_and_both_cures_work(
     await_answer(group_name, b"194")
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_without_its_snapshots_a_log_of_two_versions_is_applied_by_one_class_after_the_other(
     group_name: str, data_dir: str
 ) -> None:
@@ -280,7 +280,7 @@ def test_without_its_snapshots_a_log_of_two_versions_is_applied_by_one_class_aft
     await_answer(group_name, b"194")
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_single_member_that_refuses_old_commands_is_replaced(group_name: str, data_dir: str) -> None:
     group = raft_actors.start(group_name, bank(1), data_dir=data_dir)
     group.submit(b"100")
@@ -334,7 +334,7 @@ def sell(group: raft_actors.Group) -> raft_actors.Group:
     return group
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["disks", "archive", "persister", "recover", "recover_from_archive"])
 def test_an_older_class_refuses_a_newer_snapshot_and_the_right_class_finds_all_data(
     group_name: str, data_dir: str, tmp_path: Path, source: str
@@ -367,6 +367,7 @@ def test_an_older_class_refuses_a_newer_snapshot_and_the_right_class_finds_all_d
         assert group.query(b"") == b"1 2"
 
 
+@pytest.mark.slow
 def test_an_older_class_restores_no_newer_backup_and_the_guides_steps_roll_back(
     group_name: str, data_dir: str, tmp_path: Path
 ) -> None:
@@ -386,7 +387,7 @@ def test_an_older_class_restores_no_newer_backup_and_the_guides_steps_roll_back(
         assert group.query(b"") == b"1 2"
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_member_with_an_older_class_refuses_the_leaders_snapshot(
     group_name: str, data_dir: str, tmp_path: Path
 ) -> None:
@@ -446,7 +447,7 @@ class RolledBackLedger(Ledger):
     replays = (2,)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_machine_on_sqlite_equals_a_plain_instance_after_everything_that_happens_to_a_group(
     group_name: str, data_dir: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, request: pytest.FixtureRequest
 ) -> None:
@@ -488,7 +489,7 @@ def test_a_machine_on_sqlite_equals_a_plain_instance_after_everything_that_happe
     assert "replays" not in caplog.text
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_the_guides_steps_undo_a_wrong_snapshot(group_name: str, data_dir: str, tmp_path: Path) -> None:
     forgetful = bank(1, snapshot=lambda self: iter([b"0"]))
     group = raft_actors.start(group_name, forgetful, data_dir=data_dir)
@@ -508,7 +509,7 @@ def test_the_guides_steps_undo_a_wrong_snapshot(group_name: str, data_dir: str, 
         await_answer(group_name, b"99")
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_the_guides_steps_keep_the_only_member_that_a_wrong_restore_has_spared(group_name: str, data_dir: str) -> None:
     forgetful = bank(1, restore=lambda self, chunks: list(chunks))
     group = raft_actors.start(group_name, forgetful, data_dir=data_dir)

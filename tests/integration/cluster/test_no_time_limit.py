@@ -10,7 +10,7 @@ import raft_actors
 from raft_actors import kv
 from tests.support.cluster.world import FAST
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 
 def test_a_store_is_started_saved_stopped_and_restored_without_a_limit(

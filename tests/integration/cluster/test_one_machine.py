@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.cluster.world import run_scenario
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 
 def test_each_node_gets_a_member_and_the_store_survives_the_loss_of_one(module_data_dir):

@@ -21,7 +21,7 @@ from tests.support.storage.persister import SqlitePersister
 pytestmark = [pytest.mark.cluster, pytest.mark.long, needs_other_user]
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_another_users_folder_starts_nothing_and_the_advice_keeps_the_data(group_name: str, tmp_path: Path) -> None:
     shared = shared_folder(tmp_path)
     as_other_user("mkdir -m 777 data", shared)
@@ -44,7 +44,7 @@ def test_another_users_folder_starts_nothing_and_the_advice_keeps_the_data(group
         assert store.get("k") == 1
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_persisters_folder_is_private_before_its_first_write(group_name: str, data_dir: str) -> None:
     def persister(path: str, **options: Any) -> SqlitePersister:
         os.makedirs(path, exist_ok=True)

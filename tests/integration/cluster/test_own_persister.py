@@ -18,7 +18,7 @@ from raft_actors.kv.cli.doctor import examine
 from tests.support.cluster.world import FAST, PATIENCE_S, Tally, eventually, kill_process, query_member, row_of
 from tests.support.storage.persister import SqlitePersister
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 
 def test_a_group_starts_is_repaired_resumes_and_is_deleted(group_name: str, data_dir: str, tmp_path: Path) -> None:

@@ -50,7 +50,7 @@ def test_a_backup_is_restored_with_the_class(group_name: str, data_dir: str, tmp
         assert counts(group) == {"a": 1, "b": 1}
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_running_and_a_stopped_group_are_recovered_with_the_class(group_name: str, data_dir: str) -> None:
     shell = Shell(group_name)
     with raft_actors.start(group_name, Tally, members=2, data_dir=data_dir, config=FAST) as group:
@@ -74,7 +74,7 @@ def test_a_running_and_a_stopped_group_are_recovered_with_the_class(group_name: 
         group.membership.wait_for_all()
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_an_archive_is_restored_only_with_the_class(group_name: str, data_dir: str, tmp_path: Path) -> None:
     shell, archive = Shell(group_name), str(tmp_path / "archive")
     with raft_actors.start(group_name, Tally, members=2, data_dir=data_dir, config=FAST, storage_path=archive) as group:

@@ -18,7 +18,7 @@ import pytest
 from tests.support.cluster.world import PATIENCE_S, REPOSITORY, run_scenario
 from tests.support.other_user import AS_NOBODY, NOBODY
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 NICENESS_MAX = 19
 OURS = ("Keeper", "RayPeer", "KVServer", "RunRecorder", "FaultInjector", "NodeAgent", "DefaultHost")

@@ -8,7 +8,7 @@ import pytest
 
 from tests.integration.libraries.guests import check_program, running_store
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 
 def test_a_store_is_used_and_started_in_spawned_children(ray_cluster: None, data_dir: str, tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from raft_actors import kv
 from tests.support.cluster.bare_nodes import BareCluster, bare_cluster
 from tests.support.cluster.programs import Program, empty_store, kill_actors
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow_cluster, pytest.mark.usefixtures("a_real_disk")]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.usefixtures("a_real_disk")]
 
 
 def number_in(line: str, position: int) -> int:

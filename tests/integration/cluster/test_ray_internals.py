@@ -250,7 +250,7 @@ def test_the_slow_test_below_has_a_use_of_every_api() -> None:
     assert [api.loss for api in internals.PRIVATE_APIS if api not in USES] == []
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("api", "name"), [pytest.param(each, name, id=name) for each in internals.PRIVATE_APIS for name in each.names]
 )

@@ -25,6 +25,7 @@ def check_everything(store: kv.Client, release: str) -> None:
     check(store, "log/")
 
 
+@pytest.mark.slow(except_cases=2)
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_crashed_directory_resumes(release: str, tmp_path: Path) -> None:
     data = ReleaseData.unpack(release, tmp_path)
@@ -38,6 +39,7 @@ def test_a_crashed_directory_resumes(release: str, tmp_path: Path) -> None:
         store.flush()
 
 
+@pytest.mark.slow(except_cases=2)
 @pytest.mark.parametrize("release", RELEASES)
 def test_an_archive_is_restored(release: str, tmp_path: Path, data_dir: str) -> None:
     data = ReleaseData.unpack(release, tmp_path)

@@ -119,7 +119,7 @@ report(restarted=versions())
 """
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_later_worker_with_another_release_runs_the_groups_release(tmp_path: Path, old_python: Path) -> None:
     with bare_cluster(tmp_path) as cluster:
         cluster.add("head", sys.executable)
@@ -129,7 +129,7 @@ def test_a_later_worker_with_another_release_runs_the_groups_release(tmp_path: P
         assert cluster.run(DEFINITIONS + ON_THE_NEW_NODE) == {"added": both, "restarted": both}
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_the_errors_steps_upgrade_a_store_and_a_durable_actor_from_1_0_0(tmp_path: Path, old_python: Path) -> None:
     with bare_cluster(tmp_path) as cluster:
         cluster.add("head", old_python)
@@ -198,7 +198,7 @@ def steps(*numbers: int) -> str:
     return "".join(re.findall(r"```sh\n(.*?)```", "".join(sections), re.DOTALL))
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("old_release", ["1.0.0", "1.1.0", "2.0.0", "3.2.0", "4.0.0"])
 def test_the_manuals_steps_upgrade_durable_actors_and_find_a_forgotten_one(
     tmp_path: Path, old_python: Path, old_release: str
@@ -286,7 +286,7 @@ def assert_clocks_continued(found: dict[str, Any], old_release: str) -> None:
         assert (each["timers"], each["paid"]) == (["tick", "tomorrow"], [1, 2])
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("old_release", ["2.0.0", "2.1.0"])
 def test_the_manuals_steps_upgrade_running_entities_with_timers(
     tmp_path: Path, old_python: Path, old_release: str
@@ -319,7 +319,7 @@ report(versions=[row.peer["version"] for name in ("prod", "tally") for row in me
 """
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("old_release", ["2.2.0", "3.0.0", "3.1.0", "3.2.0", "4.0.0"])
 def test_the_manuals_steps_upgrade_a_store_a_users_state_machine_and_running_entities(
     tmp_path: Path, old_python: Path, old_release: str
@@ -373,7 +373,7 @@ with memory_store() as store:
 """
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("old_release", ["2.1.0"])
 def test_an_earlier_release_rejects_entities_with_and_without_bundles_and_leaves_them_intact(
     tmp_path: Path, old_python: Path

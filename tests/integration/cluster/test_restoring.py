@@ -94,6 +94,7 @@ def test_a_store_outlives_its_disks(
     assert owner_of(group_name) == 3
 
 
+@pytest.mark.slow
 def test_a_store_gets_an_archive_loses_it_for_a_while_and_is_recovered(
     group_name: str, data_dir: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -145,6 +146,7 @@ def test_a_store_gets_an_archive_loses_it_for_a_while_and_is_recovered(
     store.flush(timeout_s=PATIENCE_S)
 
 
+@pytest.mark.slow
 def test_a_point_in_time_restore_needs_only_read_access_to_the_archive(group_name: str, data_dir: str, s3: S3) -> None:
     options: dict[str, Any] = {"members": 1, "data_dir": data_dir, "config": CONFIG, "start_timeout_s": PATIENCE_S}
     archive = kv.ArchiveConfig(storage_options=s3.options, retain_s=600)
@@ -168,6 +170,7 @@ def test_a_point_in_time_restore_needs_only_read_access_to_the_archive(group_nam
         assert {method for method, _, _ in view.requests} == {"GET"}
 
 
+@pytest.mark.slow
 def test_a_repeated_point_keeps_the_writes_and_a_restore_keeps_the_settings(
     group_name: str, data_dir: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -200,7 +203,7 @@ def test_a_repeated_point_keeps_the_writes_and_a_restore_keeps_the_settings(
     assert kv.status(group_name).settings.items() >= {("recover_after_s", 90), ("replace_after_s", math.inf)}
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_lone_disk_that_is_newer_than_the_archive_is_restored(
     group_name: str, data_dir: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -226,7 +229,7 @@ def test_a_lone_disk_that_is_newer_than_the_archive_is_restored(
         assert store.get("k", timeout_s=PATIENCE_S) == "not uploaded"
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("has_archive", [False, True])
 def test_a_source_is_rejected_for_other_data_and_reached_by_following_the_error(
     group_name: str, data_dir: str, tmp_path: Path, has_archive: bool
@@ -263,7 +266,7 @@ def test_a_source_is_rejected_for_other_data_and_reached_by_following_the_error(
             assert store.get("k", timeout_s=PATIENCE_S) == "first attempt"
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_monday_is_restored_after_tuesday_by_following_the_error(
     group_name: str, data_dir: str, tmp_path: Path
 ) -> None:

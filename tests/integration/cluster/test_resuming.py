@@ -22,7 +22,7 @@ from tests.support.cluster.shell import Shell
 from tests.support.cluster.world import FAST, actors_of, all_running, eventually, shutting_down
 from tests.support.kv.backups import older_data_dir
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 CONFIG = kv.Config(raft=FAST)
 TOO_LONG_S = 60.0

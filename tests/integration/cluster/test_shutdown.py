@@ -68,6 +68,7 @@ def delete_files(data_dir: str, pattern: str) -> None:
         file.unlink(missing_ok=True)  # a compaction may have been faster
 
 
+@pytest.mark.slow
 def test_a_shutdown_replaces_a_deleted_snapshot_or_else_leaves_the_store_running(
     group_name: str, data_dir: str, tmp_path: Path
 ) -> None:
@@ -116,8 +117,8 @@ def change_files(group_name: str, data_dir: str, how: str) -> None:
     ("members", "how"),
     [
         (1, "replaced"),
-        *(pytest.param(1, how, marks=pytest.mark.slow_cluster) for how in ("truncated", "deleted")),
-        *(pytest.param(3, how, marks=pytest.mark.slow_cluster) for how in ("replaced", "truncated", "deleted")),
+        *(pytest.param(1, how, marks=pytest.mark.slow) for how in ("truncated", "deleted")),
+        *(pytest.param(3, how, marks=pytest.mark.slow) for how in ("replaced", "truncated", "deleted")),
     ],
 )
 def test_a_store_whose_files_were_changed_resumes_with_every_write(
@@ -133,7 +134,7 @@ def test_a_store_whose_files_were_changed_resumes_with_every_write(
     assert [store.get(f"key/{number}") for number in range(40)] == list(range(40))
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [1, 3])
 @pytest.mark.parametrize("lost", ["oldest segment", "folder", "lock"])
 def test_a_store_makes_up_for_lost_files_without_a_shutdown(
@@ -166,7 +167,7 @@ def test_a_store_makes_up_for_lost_files_without_a_shutdown(
     assert not Path(data_dir, group_name).exists()
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_an_idle_follower_alone_replaces_its_lost_snapshot(group_name: str, data_dir: str) -> None:
     kv.start(group_name, data_dir=data_dir, config=CONFIG)
     follower = (leader_of(group_name) + 1) % 3
@@ -175,7 +176,7 @@ def test_an_idle_follower_alone_replaces_its_lost_snapshot(group_name: str, data
     eventually(lambda: any(Path(data_dir).glob(f"*/{follower}/*.snap")) and not errors_of(group_name))
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_crash_while_a_directory_is_made_again_gives_an_error_whose_advice_helps(
     group_name: str, data_dir: str
 ) -> None:
@@ -191,7 +192,7 @@ def test_a_crash_while_a_directory_is_made_again_gives_an_error_whose_advice_hel
     assert kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG).get("a") is None
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_member_that_crashed_while_it_made_its_directory_again_can_be_replaced(
     group_name: str, data_dir: str
 ) -> None:
@@ -206,7 +207,7 @@ def test_a_member_that_crashed_while_it_made_its_directory_again_can_be_replaced
     eventually(lambda: all_running(group_name))
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [1, 3])
 @pytest.mark.parametrize("how", ["truncated", "deleted"])
 def test_an_idle_store_resumes_although_its_snapshots_and_all_its_log_files_were_lost(
@@ -223,7 +224,7 @@ def test_an_idle_store_resumes_although_its_snapshots_and_all_its_log_files_were
     assert (store.get("large"), store.get("last")) == (bytes(100_000), 1)
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_snapshot_makes_up_for_an_old_segment_and_for_an_idle_followers_snapshot(
     group_name: str, data_dir: str
 ) -> None:

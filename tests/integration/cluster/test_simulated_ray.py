@@ -84,7 +84,7 @@ def test_a_real_handle_may_be_freed_in_a_task() -> None:
     eventually(lambda: "freed" not in ray.util.list_named_actors())
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
 @pytest.mark.parametrize("name", CASES)
@@ -93,7 +93,7 @@ def test_ray_gives_the_outcome_in_the_table_timing_sensitive(name: str, tmp_path
     assert CASES[name].program(Log(tmp_path / "log")) == CASES[name].outcome
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("lifetime", ORPHAN_SURVIVES)
 def test_ray_ends_what_a_finished_task_has_started_with_the_job(lifetime: str | None, tmp_path: Path) -> None:
@@ -115,7 +115,7 @@ def test_ray_ends_what_a_finished_task_has_started_with_the_job(lifetime: str | 
             ray.kill(ray.get_actor("starter", f"orphan-{lifetime}"))
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 def test_a_real_task_may_explore_a_ray_program() -> None:
     """Ray tasks can share a long search. The worker must still be able to send its result, and to call Ray."""
 

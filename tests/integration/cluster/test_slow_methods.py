@@ -18,7 +18,7 @@ from raft_actors import kv
 from raft_actors.server.snapshot_download import SLICE_TIMEOUT_S, STALL_TIMEOUT_S
 from tests.support.cluster.world import PATIENCE_S, Tally, eventually, kill_process
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster, pytest.mark.usefixtures("ray_cluster")]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow, pytest.mark.usefixtures("ray_cluster")]
 
 
 def slow_machine(journal: Path, copy_s: float) -> type[Any]:

@@ -189,7 +189,7 @@ class SlowToLoad(Tally):
             time.sleep(len(chunk) / 2**20)  # the injected fault: loading takes a second for each MiB
 
 
-@pytest.mark.slow_cluster
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_a_start_waits_while_a_member_loads_its_snapshot(ray_cluster: None, data_dir: str, group_name: str) -> None:
     raft_actors.start(group_name, SlowToLoad, members=1, data_dir=data_dir).shutdown()
@@ -206,6 +206,7 @@ class FailingSnapshots(Tally):
         raise RuntimeError("the tally is silent")
 
 
+@pytest.mark.slow
 def test_a_machine_that_cannot_be_snapshotted_continues_until_its_log_is_full(
     ray_cluster: None, data_dir: str, group_name: str
 ) -> None:
@@ -232,6 +233,7 @@ def test_a_machine_that_cannot_be_snapshotted_continues_until_its_log_is_full(
     assert os.path.isdir(data_dir)
 
 
+@pytest.mark.slow
 def test_a_member_that_cannot_write_a_snapshot_is_backed_up_from_memory(
     ray_cluster: None, data_dir: str, group_name: str, tmp_path: Path
 ) -> None:

@@ -8,7 +8,7 @@ import ray
 from raft_actors import faults, kv
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow]
 
 NAME = "survivor"
 

@@ -216,6 +216,7 @@ class TestBesideAUsersOwnModules:
         address = ray.get_runtime_context().gcs_address
         return run_script(script, address, *arguments, environment={"PYTHONPATH": str(REPOSITORY)})
 
+    @pytest.mark.slow
     def test_the_modules_do_not_clash_on_the_driver_or_in_members(
         self, running: str, group_name: str, data_dir: str, script: Path
     ) -> None:
@@ -224,7 +225,7 @@ class TestBesideAUsersOwnModules:
             self.run(script, group_name, data_dir) == "b'his in a member' raft_actors.analysis.checker.verdict b'his'\n"
         )
 
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     def test_the_modules_do_not_clash_in_a_job_that_ships_both(self, running: str, script: Path) -> None:
         """Ray packs the folders that the links in our package lead to."""
         script.write_text(WITH_SHIPPED_MODULES)
@@ -252,6 +253,7 @@ class TestManyStarters:
         for store in stores:
             store.close()
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("keeper_lives", [True, False])
     def test_a_store_starts_although_its_first_starter_was_killed(
         self, group_name: str, data_dir: str, tmp_path: Path, keeper_lives: bool
@@ -324,6 +326,7 @@ class TestEndingAndResuming:
                 assert ray.get(again.servers[0].put.remote("a", 3)) > 0
             kv.shutdown(group_name)
 
+    @pytest.mark.slow
     def test_a_store_has_the_limits_that_it_was_created_with(self, group_name: str, data_dir: str) -> None:
         """A resume need not repeat the limits, clients learn them, and different limits are rejected."""
         large = Limits(value_bytes_max=2 * MIB)
@@ -340,6 +343,7 @@ class TestEndingAndResuming:
 
 
 class TestMembersThatCannotStart:
+    @pytest.mark.slow
     def test_start_reports_a_module_that_the_members_cannot_import(
         self, group_name: str, data_dir: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -354,7 +358,7 @@ class TestMembersThatCannotStart:
             raft_actors.start(group_name, machine, data_dir=data_dir, runtime_env=NO_FORKS, start_timeout_s=600.0)
         assert actors_of(group_name) == []
 
-    @pytest.mark.slow_cluster
+    @pytest.mark.slow
     def test_start_reports_labels_that_no_node_has(self, group_name: str, data_dir: str) -> None:
         def named() -> bool:
             with pytest.raises(StartTimeout) as rejection:

@@ -18,7 +18,7 @@ from raft_actors.kv.admin.backup import SavedStore
 from raft_actors.storage.backups import BackupReader
 from tests.support.cluster.world import FAST, PATIENCE_S, actors_of, eventually, keeper_of, shutting_down
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow_cluster]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 HOUR_S = 3600
 DAY_S = 24 * HOUR_S

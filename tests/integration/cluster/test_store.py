@@ -426,6 +426,7 @@ def put_command(number: int) -> bytes:
 class TestMembersStayEqual:
     """The state hash covers commands and results; members differ in nothing but their hash seeds."""
 
+    @pytest.mark.slow
     def test_state_hashes_agree_after_more_than_1024_entries(self, store: kv.Client) -> None:
         for member in kv.status(NAME).members:
             assert psutil.Process(member.server_pid).environ().get("PYTHONHASHSEED", "random") == "random"

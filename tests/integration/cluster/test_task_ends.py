@@ -22,7 +22,7 @@ from tests.support.cluster.world import FAST, PATIENCE_S, shutting_down
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
-SLOW = pytest.mark.slow_cluster
+SLOW = pytest.mark.slow
 NOTE = "Also, a submitted write whose future nobody has read failed with TypeMismatch"
 
 

@@ -19,7 +19,7 @@ from tests.support.cluster.world import PATIENCE_S
 from tests.support.repository.blocks import INDEXER
 from tests.support.repository.tutorial import COMMANDS, OUTPUT, without_the_varying_count
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow_cluster, pytest.mark.usefixtures("a_real_disk")]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.usefixtures("a_real_disk")]
 
 
 def printed_by(command: str, folder: Path) -> str:

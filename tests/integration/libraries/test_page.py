@@ -66,6 +66,7 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
+@pytest.mark.slow(except_cases=1)
 @pytest.mark.parametrize("size", ["1200,900", "390,800"], ids=["desktop", "phone"])
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
 def test_the_report_renders_and_sorts_in_a_browser(page: Path, size: str, dark: bool, tmp_path: Path) -> None:

@@ -50,6 +50,7 @@ def test_a_clone_from_before_the_first_path_does_not_replace_flushed_writes() ->
     played("clone_before_the_path", 0)
 
 
+@pytest.mark.slow
 def test_a_seed_is_a_world() -> None:
     assert played(DRAINS, 6).lines == played(DRAINS, 6).lines
 

@@ -107,6 +107,7 @@ CALLS: dict[str, tuple[Call, float]] = {
 SHAPES = ("many callers", "a fixed rate", "after an outage")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "shape"),
     [*product(["puts", "large gets"], SHAPES), ("puts of one key", "many callers"), ("scans", "a fixed rate")],
@@ -186,6 +187,7 @@ def test_late_answers_to_short_timeouts_do_not_cost_a_long_timeout_half_of_its_t
         assert not any(each.exception() for each in patient)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outage", ["partition", "lost writes"])
 def test_a_quick_store_fails_no_more_calls_after_an_outage_than_without_shedding(
     outage: str, monkeypatch: pytest.MonkeyPatch

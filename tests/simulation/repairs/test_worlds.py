@@ -38,6 +38,7 @@ def test_a_group_with_an_archive_is_moved_or_recovered_after_a_drain() -> None:
     assert {"move", "shrink", "whole again after a recovery"} <= counts.keys()
 
 
+@pytest.mark.slow
 def test_the_keeper_may_crash_before_every_change_of_a_repair() -> None:
     counts = World.crash_everywhere(32) + World.crash_everywhere(8) + BadDiskWorld.crash_everywhere(32)
     for seed in (43, 132):

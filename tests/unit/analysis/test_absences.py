@@ -109,7 +109,7 @@ def compare(seeds: range) -> Counter[tuple[bool, bool]]:
     return outcomes
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_random_histories_have_the_same_verdict_with_all_calls() -> None:
     outcomes = compare(range(HISTORIES))
     assert outcomes[False, True] > HISTORIES // 3

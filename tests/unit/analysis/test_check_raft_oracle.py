@@ -66,6 +66,7 @@ MUTANTS = {
 }
 
 
+@pytest.mark.slow(except_cases=3)
 @pytest.mark.parametrize(("violated", "owner", "name", "bug"), MUTANTS.values(), ids=MUTANTS)
 def test_both_find_a_bug_at_the_same_moment(
     violated: str, owner: Any, name: str, bug: Any, monkeypatch: pytest.MonkeyPatch
@@ -78,6 +79,7 @@ def test_both_find_a_bug_at_the_same_moment(
     pytest.fail(f"no seed has violated {violated}")
 
 
+@pytest.mark.slow(except_cases=1)
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_correct_run_has_no_violation_whichever_rows_are_missing(seed: int) -> None:
     oracle, _, run, verdict = judge(seed)
@@ -92,6 +94,7 @@ def test_a_correct_run_has_no_violation_whichever_rows_are_missing(seed: int) ->
             assert not analysis.check_raft(replace(run, meta=run.meta | meta, **frames)).violations
 
 
+@pytest.mark.slow(except_cases=1)
 @pytest.mark.parametrize("run_format", [17, 18])
 def test_a_correct_run_has_no_violation_wherever_a_members_rows_end(run_format: int) -> None:
     """As on Ray after a kill, the run does not know of the loss, and the two frames end at different times."""

@@ -129,6 +129,7 @@ def test_an_operation_that_only_one_side_has_gets_its_rows() -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last_s", [10, 2])
 def test_a_sweep_marks_the_points_that_have_no_interval(last_s: int) -> None:
     puts = [[op(seconds * at / 1000, ms) for at, ms in enumerate(scattered(1000))] for seconds in (10, 10, last_s)]

@@ -51,6 +51,7 @@ def warnings_of(run: Run) -> list[str]:
     return analysis.summary(run, "fault")["warning"].fillna("").tolist()
 
 
+@pytest.mark.slow
 def test_a_stall_disturbs_its_step_and_its_gap_in_the_table_the_figures_and_the_report() -> None:
     stalls = [stall(14.3, 2200), stall(14.2, 300, "server"), stall(16.7, 4600, "driver", None), stall(35, 900)]
     run = sweep(blocking_driver({120: 4700}), stalls)

@@ -40,7 +40,7 @@ def test_explain_prints_the_breakdown_and_the_slowest_operations(run: Path) -> N
     assert "no columns ['colour']" in printed("explain", run, "--by=colour")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_pixels")
 def test_the_report_begins_with_the_causes(run: Path) -> None:
     printed("report", run)

@@ -56,7 +56,7 @@ def test_a_table_tells_failures_from_too_little_data(run: analysis.Run) -> None:
     assert (compared["one_ms"], compared["other_ms"]) == ("-", "failed")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_each_table_of_the_report_ranks_failures(run: analysis.Run, tmp_path: Path) -> None:
     analysis.write_report(run, analysis.check_run(run), tmp_path / "report.html")
     sections = {each.partition("<")[0]: each for each in (tmp_path / "report.html").read_text().split("<h3>")}

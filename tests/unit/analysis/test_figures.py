@@ -314,6 +314,7 @@ class TestPositionsOnTheTimeAxis:
         assert len({np.asarray(points.get_facecolor()).tobytes() for points in axes.collections}) == 3
         assert len({np.asarray(points.get_paths()[0].vertices).tobytes() for points in axes.collections}) == 2
 
+    @pytest.mark.slow
     def test_labels_of_faults_do_not_cover_each_other(self) -> None:
         faults = [fault(4) | {"params": {"only": "peer"}}, fault(4.2, 6, "partition") | {"target": "0|1,2"}]
         figure = analysis.overview(run_of([], faults=[*faults, fault(9.9) | {"target": "s2"}]))
@@ -405,6 +406,7 @@ class TestCompare:
         ops = pd.DataFrame({"op": names, "status": "ok", "latency_ms": latencies, "t_invoke": begun})
         return replace(empty, ops=ops)
 
+    @pytest.mark.slow
     def test_two_runs_of_the_same_differ_in_no_row_in_95_of_100_tries(self) -> None:
         rng, empty = np.random.default_rng(1), run_of([], 20)
         tables = [analysis.compare(self.noisy(rng, empty), self.noisy(rng, empty)) for _ in range(100)]
@@ -433,6 +435,7 @@ class TestCompare:
 
 
 class TestPictures:
+    @pytest.mark.slow(except_cases=2)
     @pytest.mark.parametrize("name", PICTURES)
     def test_each_plot_uses_the_given_axes_and_accepts_an_empty_run(self, name: str, killed: Run) -> None:
         axes = Figure().subplots()
@@ -543,6 +546,7 @@ class TestTheHtmlReport:
         assert len(page) < 5_000_000
         json.dumps(page)
 
+    @pytest.mark.slow
     @pytest.mark.usefixtures("without_figures")
     def test_the_longest_silence_is_said_without_a_fault_too(self, tmp_path: Path) -> None:
         answered = [op(at / 10, 100) for at in range(30)]
@@ -581,6 +585,7 @@ class TestTheHtmlReport:
         for words in ("cut off", "7 rows of ops", "8 rows of rpcs", "lines of ops", "did nothing"):
             assert len([sentence for sentence in said if words in sentence]) == 1, words
 
+    @pytest.mark.slow
     @pytest.mark.usefixtures("without_figures")
     def test_a_silence_long_after_a_fault_is_not_said_to_follow_it_at_once(self, tmp_path: Path) -> None:
         answered = [op(at / 10, 100) for at in range(60)]
@@ -595,6 +600,7 @@ class TestTheHtmlReport:
         assert ">1970-01-01 00:00:00 UTC</td>" in told
         assert "_ns<" not in told
 
+    @pytest.mark.slow
     @pytest.mark.usefixtures("without_figures")
     def test_times_are_shown_to_the_millisecond(self, tmp_path: Path) -> None:
         run = run_of([op(at, 1000) for at in range(2000)], 2000, faults=[fault(1234.5678)])

@@ -88,6 +88,7 @@ class TestFigures:
     def marked(cls, tmp_path_factory: pytest.TempPathFactory) -> analysis.Run:
         return analysis.load_run(write(tmp_path_factory.mktemp("figures") / cls.TEXT, cls.TEXT))
 
+    @pytest.mark.slow(except_cases=3)
     @pytest.mark.parametrize(
         "name", sorted({name for name in analysis.__all__ if name.startswith("plot_")} - IN_THE_PAGES)
     )
@@ -111,6 +112,7 @@ class TestFigures:
         analysis.write_report(marked, analysis.check_run(marked), tmp_path / "report.html")
         analysis.write_comparison(marked, marked, tmp_path / "comparison.html")
 
+    @pytest.mark.slow
     def test_the_report_of_a_sweep_names_the_client_that_was_delayed(self, tmp_path: Path) -> None:
         with raft_actors.simulate(seed=1) as sim:
             store = sim.connect(label="$x^$")

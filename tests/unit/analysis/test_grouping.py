@@ -45,6 +45,7 @@ def axes() -> Any:
     return Figure().subplots()
 
 
+@pytest.mark.slow(except_cases=1)
 @pytest.mark.parametrize("by", [["op", "fault"], "drop_request", ("op", "phase"), ["op", "op"]], ids=str)
 def test_every_function_has_the_groups_of_summary(run: Run, joined: pd.DataFrame, by: Any) -> None:
     for source in (run, joined):
@@ -77,6 +78,7 @@ def test_the_steps_of_two_sweeps_come_before_their_warm_up(run: Run) -> None:
     assert analysis.compare(ops, ops, quantiles=[0.5])["fault"].tolist().index("none") == 2 * len(SHARES)
 
 
+@pytest.mark.slow
 def test_short_steps_are_compared_step_by_step_if_they_are_repeated(run: Run) -> None:
     def first_seconds(ops: pd.DataFrame) -> pd.DataFrame:
         return ops.groupby(["run", "fault"]).head(4)
@@ -137,6 +139,7 @@ def frames_of(run: Run) -> Iterator[pd.DataFrame]:
     yield from (analysis.summary(run, "fault"), analysis.compare(run, run), analysis.elections(run))
 
 
+@pytest.mark.slow
 def test_every_frame_survives_to_parquet(run: Run) -> None:
     for frame in frames_of(run):
         read = pd.read_parquet(BytesIO(frame.to_parquet()))

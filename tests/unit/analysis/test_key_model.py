@@ -153,7 +153,7 @@ class TestAgainstTheOracle:
     def test_judge_and_oracle_agree(self, rng: random.Random) -> None:
         assert not judge_and_oracle_differ(any_history(rng))
 
-    @pytest.mark.long
+    @pytest.mark.slow
     def test_judge_and_oracle_agree_on_many_seeds(self) -> None:
         legal, illegal, reordered = 0, 0, 0
         for seed in range(RANDOM_COUNT):
@@ -164,7 +164,7 @@ class TestAgainstTheOracle:
         assert min(legal, illegal) > RANDOM_COUNT // 5
         assert reordered > RANDOM_COUNT // 30, "the order of versions decides, not that of invocations"
 
-    @pytest.mark.long
+    @pytest.mark.slow
     def test_judge_and_oracle_agree_on_keys_that_only_grow(self) -> None:
         """For such keys the search prunes values that are longer than a later read."""
         told = {True: 0, False: 0}
@@ -173,7 +173,7 @@ class TestAgainstTheOracle:
             told[agreed_legality(calls)] += 1
         assert min(told.values()) > FAULTY_COUNT // 5
 
-    @pytest.mark.long
+    @pytest.mark.slow
     def test_judge_and_oracle_agree_on_blind_deletes(self) -> None:
         """Of several such deletes the search tries only one."""
         told = {True: 0, False: 0}

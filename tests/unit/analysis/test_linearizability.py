@@ -69,7 +69,7 @@ class TestTwins:
             assert judgement(history(*appended, get(4, 5, value, 13)), begins_empty=False) is Judgement.OK
         assert judgement(history(*appended, get(4, 5, lost, 13)), begins_empty=False) is Judgement.ILLEGAL
 
-    @pytest.mark.long
+    @pytest.mark.slow
     def test_memory_grows_with_the_calls_of_a_key_and_not_with_their_square(self) -> None:
         calls = history(*(put(2 * number, 2 * number + 1, "a", number + 1) for number in range(10_000)))
         tracemalloc.start()

@@ -172,6 +172,7 @@ class TestCaption:
             figure.bbox.contains(*corner) for text in axes.texts for corner in text.get_window_extent().corners()
         )
 
+    @pytest.mark.slow
     @pytest.mark.usefixtures("without_figures")
     def test_the_report_has_it_and_the_votes_under_load(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         shown: list[Axes] = []

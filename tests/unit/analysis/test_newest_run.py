@@ -61,6 +61,7 @@ def test_an_older_run_does_not_stand_in_for_a_damaged_one(tmp_path: Path) -> Non
         load_run(tmp_path)
 
 
+@pytest.mark.slow(except_cases=1)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("command", "run_count", "file"),

@@ -186,6 +186,7 @@ CASES: Final = {
 }
 
 
+@pytest.mark.slow(except_cases=9)
 @pytest.mark.parametrize("name", CASES)
 def test_a_planted_fault_is_found_unless_the_table_says_why_not(name: str) -> None:
     case = CASES[name]
@@ -270,6 +271,7 @@ def the_answer_comes_after_the_expiry(sim: Any, store: Any) -> None:
         store.put(A, 1, ttl_s=4, timeout_s=5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "kept_count"),
     [

@@ -66,6 +66,7 @@ class TestTheWindow:
         assert (run.replay().at_s, run.replay(at_s=1).at_s) == (2, 1)
         assert "1 violation outside this window, the first at 2.000 s" in data_of(run.replay(end_s=1))["notices"][1]
 
+    @pytest.mark.slow(except_cases=2)
     @pytest.mark.parametrize("arguments", [{}, {"at_s": 0}, {"at_s": 3}, {"at_s": 99}, {"start_s": 1}], ids=str)
     def test_too_many_rows_are_cut_around_the_opening(self, arguments: dict, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(window, "ROWS_MAX", 100)
@@ -145,6 +146,7 @@ class TestTheCommand:
         assert (result.exit_code, error in result.stderr) == (2, True), result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_figures")
 def test_a_report_links_only_a_replay_that_is_beside_it(tmp_path: Path) -> None:
     run = replace(eventful_run(), path=tmp_path)

@@ -249,6 +249,7 @@ DROPS = one_a_second(Plan().drop(request=0.1), Plan().drop(request=0.2))
 
 
 class TestSeeds:
+    @pytest.mark.slow
     def test_the_line_pools_the_seeds_and_the_band_is_the_interval_of_summary(self) -> None:
         runs = {seed: of_seed(seed, seconds_of(1, ms, 10 * ms), DROPS) for seed, ms in enumerate(range(2, 12))}
         axes = analysis.plot_sweep(ops := analysis.concat(runs, names=["seed"]))
@@ -269,6 +270,7 @@ class TestSeeds:
         assert band_of(axes)[0.2] == (2, axes.get_ylim()[1])
         assert points_of(axes.child_axes[0].get_lines()[0])[-1] == (0.2, 3 / 8)
 
+    @pytest.mark.slow
     def test_another_key_separates_the_bands_or_is_the_parameter(self) -> None:
         keys = [(members, seed) for members in (3, 5) for seed in range(6)]
         runs = {key: of_seed(key[1], seconds_of(1, key[0] + key[1] // 4, 20), DROPS) for key in keys}
@@ -335,6 +337,7 @@ def test_the_report_of_chaos_begins_with_its_faults_its_verdict_and_its_timeline
 
 
 class TestPyplot:
+    @pytest.mark.slow
     def test_a_plot_without_axes_is_pyplots_current_figure(self, sweep: Run) -> None:
         plots = [getattr(analysis, name) for name in analysis.__all__ if name.startswith("plot_")]
         for plot in plots:
@@ -347,7 +350,7 @@ class TestPyplot:
         assert hasattr(sweep.plot(), "_repr_png_")
         assert plt.get_fignums() == []
 
-    @pytest.mark.long
+    @pytest.mark.slow
     def test_a_report_loads_no_pyplot_and_begins_with_its_answer(self, sweep: Run, tmp_path: Path) -> None:
         program = (
             "import sys; from raft_actors import analysis; run = analysis.load_run(sys.argv[1]);"

@@ -53,6 +53,7 @@ class TestTags:
         with pytest.raises(ConfigError, match="For a span's tag, pass the whole run or use `concat`"):
             analysis.summary(runs[1].ops, "size")
 
+    @pytest.mark.slow
     def test_a_tag_is_swept_like_a_step(self, runs: dict[int, Run]) -> None:
         for source in (runs[1], runs[1].spans, analysis.concat(runs, "spans", names=["seed"])):
             axes = analysis.plot_sweep(source, "size", ax=Figure().subplots())

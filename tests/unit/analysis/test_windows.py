@@ -17,7 +17,7 @@ def test_a_tiny_window_is_rejected(cut: Callable[[analysis.Run, str], object]) -
         cut(run_of([op(0, 5), op(1, 100)]), "1us")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_report_of_a_very_long_run_takes_longer_windows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raft_actors.analysis.stats.series.WINDOWS_MAX", 10)
     run = run_of([op(0, 5), op(25, 5)])

@@ -95,7 +95,7 @@ class TestRemovals:
         legal, illegal = map(by_version, ABSENCES[name])
         assert (legal, illegal) == (Judgement.UNKNOWN, Judgement.ILLEGAL)
 
-    @pytest.mark.long
+    @pytest.mark.slow
     @pytest.mark.parametrize("is_told", [True, False])
     def test_wrong_absences_are_found_in_a_run_full_of_them(self, is_told: bool) -> None:
         """All are found if deletes record their versions and all outcomes are known. Otherwise most are."""
@@ -179,7 +179,7 @@ def seconds(calls: History) -> float:
 
 
 class TestWholeRuns:
-    @pytest.mark.long
+    @pytest.mark.slow
     def test_four_times_the_calls_take_about_four_times_as_long(self) -> None:
         small, large = long_run(18_000, seed=1), long_run(72_000, seed=1)
         assert len(large) > 100_000

@@ -219,7 +219,7 @@ def judgements(calls: list[Call], begins_empty: bool) -> tuple[Judgement, bool]:
     return by_numbers, all(each.judgement is Judgement.OK for each in searched)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_hashes_raise_no_false_alarm_and_hide_only_the_bytes_of_appends() -> None:
     fingerprinter, outcomes = Fingerprinter(), Counter[Judgement]()
 
@@ -307,7 +307,7 @@ class TestAgainstTheSearch:
         calls = any_history(rng)
         assert not is_wrong(by_version(calls), partial(is_legal_by_search, calls)), text(calls)
 
-    @pytest.mark.long
+    @pytest.mark.slow
     def test_definite_verdicts_agree_on_many_seeds(self) -> None:
         found: Counter[Judgement] = Counter()
         for seed in range(10_000):
@@ -344,6 +344,7 @@ class TestAgainstTheOracle:
         assert has_an_order(legal, begins_empty=False)
         assert not has_an_order(illegal, begins_empty=False)
 
+    @pytest.mark.slow(except_cases=4)
     @pytest.mark.long
     @pytest.mark.parametrize("why", FAULTS)
     def test_a_judge_with_a_planted_bug_differs_from_the_oracle(

@@ -52,7 +52,7 @@ def test_a_state_stays_for_a_day_after_it_was_replaced_and_then_goes() -> None:
     assert len(path.names("log-")) <= 24 + 3
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True], ids=["one generation", "restarts"])
 @pytest.mark.parametrize("pause_s", [500, 100], ids=["an upload every 5 s", "a flush every second"])
 def test_rare_snapshots_keep_every_time_that_a_snapshot_every_1000_segments_kept(pause_s: int, restarts: bool) -> None:

@@ -90,6 +90,7 @@ def test_seeds_are_pooled_and_each_run_names_the_command_that_repeats_it(tmp_pat
         pd.testing.assert_frame_equal(getattr(again, frame), getattr(runs[1], frame))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["--drop 0,0.1 --seconds 0.2 --workload put", "--kill-leader 1 --rate 10"])
 def test_each_number_of_members_has_its_rows_its_curves_and_its_runs(
     fault: str, tmp_path: Path, figures: list[Any]
@@ -126,6 +127,7 @@ def test_each_step_replays_the_run_once_and_finds_the_same_keys(traffic: Path, t
     assert f"--replay {traffic} " in analysis.detail(run.events, "line").dropna().item()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("figures")
 @pytest.mark.parametrize("fault", ["--kill-leader 1", "--chaos 4 --seed 3"])
 def test_a_replay_begins_again_until_the_faults_have_ended(fault: str, traffic: Path, tmp_path: Path) -> None:
@@ -134,6 +136,7 @@ def test_a_replay_begins_again_until_the_faults_have_ended(fault: str, traffic: 
     assert counts["get"] > counts["append"] > 3
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("figures")
 def test_a_step_is_as_fast_after_a_slow_step_as_alone_and_its_warm_up_is_in_no_row(tmp_path: Path) -> None:
     (alone,), (slow, after) = (
@@ -145,6 +148,7 @@ def test_a_step_is_as_fast_after_a_slow_step_as_alone_and_its_warm_up_is_in_no_r
     assert alone["max_ms"] < 1.8 * alone["p50_ms"], "no measured call has to find the leader"
 
 
+@pytest.mark.slow
 def test_each_kill_has_its_election_and_the_worst_seed_decides_the_exit_code(
     tmp_path: Path, figures: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -197,6 +201,7 @@ def test_the_seeds_that_have_ended_are_shown_and_their_report_says_what_is_wrong
     assert [path.parent.name for path in tmp_path.glob("*/*/replay.html")] == ["seed-0"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_figures")
 def test_a_worker_answers_in_one_write_which_its_death_cannot_cut_short(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -243,6 +248,7 @@ def test_a_percentile_among_the_failures_is_the_top_of_its_range() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_the_processes_of_the_seeds_and_leaves_no_file(tmp_path: Path) -> None:
     program = "from raft_actors.kv.cli import bench_seeds, main; bench_seeds.cpu_count = lambda: 2; main.cli()"
     words = ["bench", "--simulate", "--seeds=3", "--kill-leader=10000", f"--record-dir={tmp_path}"]

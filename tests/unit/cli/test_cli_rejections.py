@@ -295,7 +295,7 @@ class TestWithoutExtras:
         )
         return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
 
-    @pytest.mark.long
+    @pytest.mark.slow
     def test_the_demo_and_the_benchmark_load_without_pandas(self) -> None:
         done = self.run("raft_actors.kv.cli.main", "bench", "--drop=0", without="pandas pyarrow matplotlib")
         assert done.stderr == "Error: The analysis needs pandas: pip install --upgrade pandas pyarrow matplotlib.\n"

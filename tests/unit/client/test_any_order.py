@@ -135,6 +135,7 @@ class Scenario:
             rig.deliver_held()
 
 
+@pytest.mark.slow(except_cases=1)
 @pytest.mark.long
 @pytest.mark.parametrize("first", range(0, 60, 20))
 def test_each_operation_ends_and_its_outcome_is_true(first: int) -> None:

@@ -350,6 +350,7 @@ class TestInterruptionAtEveryLine:
             caller.wait_for_fast_path()
         assert line > 15
 
+    @pytest.mark.slow(except_cases=1)
     @pytest.mark.long
     def test_a_signal_handler_may_call_and_wait(self, caller: Caller) -> None:
         for line in itertools.count(1):

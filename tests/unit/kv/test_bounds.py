@@ -59,6 +59,7 @@ CALLS: dict[str, Callable[[kv.Client, int], Any]] = {
 
 
 class TestACallHasAtMostTenThousandKeys:
+    @pytest.mark.slow(except_cases=3)
     @pytest.mark.long
     @pytest.mark.parametrize("call", CALLS)
     def test_one_key_more_is_rejected_and_writes_nothing(self, store: kv.Client, call: str) -> None:

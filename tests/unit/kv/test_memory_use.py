@@ -143,7 +143,7 @@ def test_a_pending_write_holds_its_value_only_once(ask: Callable[[Requests, str]
         tracemalloc.stop()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_each_writing_client_costs_little_memory() -> None:
     command = put("")
 

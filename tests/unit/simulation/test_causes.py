@@ -35,6 +35,7 @@ def slow_disks() -> analysis.Run:
     return simulated_episode("slow disks", clients=4, seconds=1)
 
 
+@pytest.mark.slow(except_cases=2)
 @pytest.mark.long
 @pytest.mark.parametrize("name", list(INJECTIONS)[1:])
 def test_each_slow_put_has_the_injected_cause(name: str) -> None:
@@ -234,6 +235,7 @@ def test_a_sync_that_outlasts_its_call_is_still_the_disk() -> None:
     assert analysis.explain(sim.run)["cause"].iloc[-1] == "disk"
 
 
+@pytest.mark.slow(except_cases=2)
 @pytest.mark.parametrize(("members", "op"), [(3, "put"), (5, "get")])
 @pytest.mark.parametrize("down", ["with the leader", "followers", "all"])
 def test_a_search_without_a_living_leader_is_no_leader(members: int, op: str, down: str) -> None:
@@ -273,6 +275,7 @@ def test_a_queue_passes_on_no_more_than_its_backlog_took(members: int) -> None:
     assert (len(causes) > 10, {*causes}) == (True, {"server queue"})
 
 
+@pytest.mark.slow(except_cases=2)
 @pytest.mark.parametrize("op", ["put", "get"])
 @pytest.mark.parametrize(("members", "idle_s", "for_s"), [(3, 0.05, 1), (5, 0.3, 1), (3, 0.1, 0.8), (3, None, 0.35)])
 def test_a_stalled_server_is_the_servers_queue(op: str, members: int, idle_s: float | None, for_s: float) -> None:
@@ -305,17 +308,20 @@ def driven(per_s: float, disturb: Callable[[Any], object], op: str = "put", memb
     return explained(sim.run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "op", "members"), [("kill", "put", 3), ("isolate", "get", 5), ("pause", "put", 5)])
 def test_lateness_has_the_cause_of_the_slow_call_before(kind: str, op: str, members: int) -> None:
     late = driven(50, lambda sim: getattr(sim.faults, kind)("leader"), op, members).query("latency_ms > 30")
     assert (len(late) > 30, {*late["cause"]}) == (True, {"no leader"})
 
 
+@pytest.mark.slow
 def test_a_driver_that_asks_for_too_much_is_late_because_of_its_calls() -> None:
     late = driven(1000, lambda _: None).query("latency_ms > 30")
     assert (len(late) > 30, {*late["cause"]} <= {"client network", "member network"}) == (True, True)
 
 
+@pytest.mark.slow(except_cases=2)
 @pytest.mark.parametrize("threads", [1, 8])
 @pytest.mark.parametrize(
     ("disk_ms", "pause_s", "work_s", "cause"),

@@ -276,7 +276,7 @@ class TestRecipes:
         assert sim.gather(*watching) == [1] * 12
         assert sim.now_s - began_s < 6
 
-    @pytest.mark.long
+    @pytest.mark.slow
     def test_a_shared_confirmation_does_not_postpone_the_error_of_an_outage(self, sim: Simulation[kv.Client]) -> None:
         """The outage begins just after a confirmation, so the servers answer idle watchers for almost a second more."""
 

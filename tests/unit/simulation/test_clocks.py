@@ -285,6 +285,7 @@ class TestExplore:
         assert result["faults"]
         assert "skew_clock" not in result["faults"]
 
+    @pytest.mark.slow
     def test_they_stay_while_a_failure_is_shrunk_and_replayed(self) -> None:
         with pytest.raises(raft_actors.Counterexample) as raised:
             raft_actors.explore(with_skews, runs=20)

@@ -62,6 +62,7 @@ def greeting() -> str:
 
 
 class TestCrashPoints:
+    @pytest.mark.slow(except_cases=1)
     @pytest.mark.parametrize("name", DOUBLE_PAYMENTS)
     def test_one_crash_is_found_early_whatever_the_seed(self, name: str) -> None:
         for seed in range(3):
@@ -99,6 +100,7 @@ class TestCrashPoints:
         tried = explore(functools.partial(paid_once, main, True), members=1, runs=6)
         assert tried["crash_points_tried"] == tried["crash_points"] > 0
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("is_async", [False, True])
     def test_they_take_half_of_the_runs_and_hit_each_line_first(self, is_async: bool) -> None:
         def work() -> None:
@@ -393,6 +395,7 @@ class TestJobs:
         runs = itertools.islice(schedule.trials(first.trial, outline), 400)
         assert max(sum(fault[2:4] == ("kill", "task-1") for fault in run.faults) for run in runs) == 2
 
+    @pytest.mark.slow
     def test_a_remote_function_as_the_driver_is_killed(self) -> None:
         def main() -> None:
             ray.get(Teller.remote().add.remote("a"))

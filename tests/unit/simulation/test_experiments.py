@@ -65,6 +65,7 @@ def test_callers_who_wait_for_a_lock_have_not_stalled() -> None:
 
 
 class TestDroppedCalls:
+    @pytest.mark.slow
     @pytest.mark.parametrize(("of_requests", "of_replies"), [(0.1, 0), (0, 0.1), (0.3, 0.3)])
     def test_each_has_one_row_before_and_after_it_fails(self, of_requests: float, of_replies: float) -> None:
         with raft_actors.simulate() as sim:
@@ -103,6 +104,7 @@ class TestDroppedCalls:
 
 
 class TestTheAftermathOfAFault:
+    @pytest.mark.slow
     def test_a_returning_followers_outage_is_in_the_faults_rows(self, deposed: analysis.Run) -> None:
         change = analysis.leader_gaps(deposed).iloc[-1]
         assert change["reason"].startswith(f"member {change['leader_before']}: saw the higher term ")
@@ -112,6 +114,7 @@ class TestTheAftermathOfAFault:
         assert deposed.rpcs.query("method == 'request_vote'")["fault"].iloc[-1] == "isolate follower"
         assert f"gap {change['gap_ms']:,.0f} ms" in "".join(labels_of(analysis.plot_rate(deposed)))
 
+    @pytest.mark.slow
     def test_a_leader_that_was_killed_does_not_name_the_term_that_it_sees_after_its_restart(self) -> None:
         with loaded() as sim:
             sim.faults.kill(0, 1, 2)
@@ -138,6 +141,7 @@ class TestOutagesShow:
         assert tone == "open"
         assert re.fullmatch(r"Yes. The store had an outage of \d+ ms at 6.\d s, after “isolate follower”.", text)
 
+    @pytest.mark.slow
     def test_a_distant_clients_waits_are_no_outages(self) -> None:
         with raft_actors.simulate() as sim:
             store = sim.connect()
@@ -147,6 +151,7 @@ class TestOutagesShow:
                     store.put("k", 1)
         assert was_anything_slow(sim.run)[0].tone == "good"
 
+    @pytest.mark.slow
     @pytest.mark.usefixtures("without_figures")
     def test_a_comparison_names_the_outage_that_has_raised_the_tail(self, tmp_path: Path) -> None:
         with loaded(record_dir=str(tmp_path)) as calm:

@@ -199,6 +199,7 @@ class TestFailures:
 
         assert "does not repeat itself" in str(failure_of(scenario, members=1))
 
+    @pytest.mark.slow
     def test_a_wait_without_end_fails_two_minutes_after_the_faults(self, monkeypatch: pytest.MonkeyPatch) -> None:
         async def wait(sim: Sim) -> None:
             sim.connect().submit_get("a")
@@ -211,6 +212,7 @@ class TestFailures:
         assert "limit of 121 s" in str(failure)
         assert "wait waits at" in str(failure)
 
+    @pytest.mark.slow
     def test_a_deadlock_takes_two_runs_of_five_minutes_and_a_long_scenario_gets_advice_that_works(self) -> None:
         ends_s = []
 
@@ -287,6 +289,7 @@ class TestAiming:
         assert aimed_kinds("linearizable") == usual
         assert aimed_kinds("stale") == usual | {("partition", False)}
 
+    @pytest.mark.slow
     def test_stalls_find_a_race_that_needs_two_late_tasks_and_a_new_process_repeats_it(self) -> None:
         failure = failure_of(PUBLISHED[name := "child of a finished parent"].wrong.scenario, members=1, runs=40)
         assert sorted(each[2:] for each in failure.faults) == [("pause", "adder"), ("pause", "parent")]
@@ -368,6 +371,7 @@ class TestDeterminism:
     def test_the_commands_keep_their_indexes_and_no_query_is_asked(self) -> None:
         explore(name_earlier_entries, state_machine=new_ledger(is_stamped=False), members=1, runs=1)
 
+    @pytest.mark.slow
     def test_a_class_that_needs_a_patch_fails_with_advice_that_works(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(Fragile, "apply", CorrectBank.apply)
         options: dict[str, Any] = {"state_machine": Fragile, "members": 1, "runs": 1}
@@ -381,6 +385,7 @@ class TestDeterminism:
             explore(submit_one, state_machine=locked, members=1, runs=1)
         assert caught[0].filename == __file__
 
+    @pytest.mark.slow
     def test_so_is_one_whose_module_explores(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (tmp_path / "eager.py").write_text(
             "from raft_actors import explore\n"

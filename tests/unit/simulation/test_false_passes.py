@@ -106,6 +106,7 @@ def marked(write: Callable[[kv.Client, list[int]], None], *, is_remote: bool = F
 
 
 class TestWrites:
+    @pytest.mark.slow(except_cases=2)
     @pytest.mark.parametrize("write", [two_submits, submit_and_put, gathered, one_key_twice, submit_and_outside])
     def test_a_kill_follows_each_one_and_the_code_repeats_it(self, write: Any) -> None:
         scenario = marked(write, is_remote=write is submit_and_put)
@@ -437,6 +438,7 @@ def in_a_scratch_folder(path: str, _: Book) -> None:
 
 
 class TestFiles:
+    @pytest.mark.slow(except_cases=2)
     @pytest.mark.parametrize(
         "work",
         [
@@ -482,6 +484,7 @@ class TestFiles:
         with pytest.raises(ConfigError, match=r"test_false_passes\.py.*time\.sleep\(0\)"):
             explore(paying(tmp_path, work), members=1, runs=1)
 
+    @pytest.mark.slow(except_cases=2)
     @pytest.mark.parametrize(
         "work",
         [
@@ -628,6 +631,7 @@ def test_a_remote_function_as_a_task_waits_for_its_submitted_writes() -> None:
     assert explore(scenario, runs=4, members=1)["crash_points_tried"] > 0
 
 
+@pytest.mark.slow
 def test_a_timeout_that_only_batches_meet_is_no_counterexample() -> None:
     def explore_with(timeout_s: float) -> object:
         async def work() -> None:

@@ -267,6 +267,7 @@ class TestWhatIsNotSimulated:
         assert sim.faults.faults() == []
 
 
+@pytest.mark.slow
 def test_a_leader_with_a_slow_disk_is_called_slow_and_not_unreachable(sim: Sim) -> None:
     store, errors = sim.connect(), list[str]()
     store.put("a", 1)

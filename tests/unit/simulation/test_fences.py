@@ -150,6 +150,7 @@ class TestARelease:
             store.submit_put("a", 1, fence=held)
         assert (store.get("a"), store.contenders()) == (1, [])
 
+    @pytest.mark.slow(except_cases=3)
     @pytest.mark.parametrize("is_fenced", [False, True])
     @pytest.mark.parametrize("end", ENDS.values(), ids=ENDS)
     def test_of_a_claim_waits_too(self, sim: Sim, end: Any, is_fenced: bool) -> None:

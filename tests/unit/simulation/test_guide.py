@@ -61,6 +61,7 @@ def test_the_programs_print_what_the_page_says(
     assert printed == blocks(SIMULATION, "text").splitlines()
 
 
+@pytest.mark.slow(except_cases=2)
 @pytest.mark.parametrize(
     ("test", "said"),
     [

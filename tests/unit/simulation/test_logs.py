@@ -12,7 +12,7 @@ from raft_actors.analysis.stats.logs import log_at
 from raft_actors.core.types import LogIndex
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_rows_follow_truncations_snapshots_and_crashes() -> None:
     seen = []
     with simulate(config=RaftConfig(snapshot_log_bytes=4096)) as sim:

@@ -63,6 +63,7 @@ def test_only_a_killed_member_is_down(run: analysis.Run) -> None:
     assert ["down" in lane for lane in lanes] == [False, True, False, True]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_pixels")
 def test_the_report_names_them(run: analysis.Run, tmp_path: Path) -> None:
     result = CliRunner().invoke(raft_analysis, ["report", str(run.path), "--output", str(page := tmp_path / "r.html")])

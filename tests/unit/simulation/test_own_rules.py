@@ -251,6 +251,7 @@ class TestAMembersAssertion:
 
 
 class TestExplore:
+    @pytest.mark.slow(except_cases=1)
     @pytest.mark.long
     @pytest.mark.parametrize("name", UNSAFE)
     def test_it_finds_an_unsafe_rule_and_offers_code_that_repeats_it(self, name: str) -> None:
@@ -277,6 +278,7 @@ class TestExplore:
         story_start_s = caught.value.run.ops.query("op == 'put'")["t_invoke"].min() / 1e9 - first_call_s
         assert f"the violation is at {replay.at_s - story_start_s:.3f} s" in caught.value.message
 
+    @pytest.mark.slow(except_cases=1)
     @pytest.mark.long
     @pytest.mark.parametrize("name", SAFE)
     def test_it_passes_a_safe_rule(self, name: str) -> None:

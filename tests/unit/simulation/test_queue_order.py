@@ -28,6 +28,7 @@ async def is_interrupted(jobs: kv.types.AsyncQueue, take: Take, after_s: float, 
     return bool(task.cancelling())
 
 
+@pytest.mark.slow(except_cases=2)
 @pytest.mark.parametrize(("size_bytes", "is_awaited"), [(1, False), (5_000, True)])  # large items are read separately
 @pytest.mark.parametrize("call", TAKES)
 def test_the_order_survives_a_cancellation_at_any_moment(call: str, size_bytes: int, is_awaited: bool) -> None:
@@ -69,6 +70,7 @@ def test_the_order_survives_an_outage_that_outlasts_the_claim(call: str, step: i
         sim.gather(consume())
 
 
+@pytest.mark.slow
 def test_a_consumer_with_timeouts_gets_every_job_before_the_end_mark() -> None:
     with simulate(seed=0) as sim:
         ours, theirs, got = sim.connect().aio.queue("jobs"), sim.connect().aio.queue("jobs"), list[int | None]()

@@ -38,12 +38,14 @@ def last_seen(member: int, before: list[str], after: list[str], *, resumes: bool
         return seen[-1]
 
 
+@pytest.mark.slow(except_cases=1)
 @pytest.mark.parametrize("resumes", [False, True])
 @pytest.mark.parametrize(("before", "after"), [([*"abcdefghijklmnopqrstuvwxyz"], []), ([], ["a", "b"] * 13)])
 def test_a_quiet_watch_survives_a_flood_and_a_failover(before: list[str], after: list[str], resumes: bool) -> None:
     assert {last_seen(member, before, after, resumes=resumes) for member in range(3)} == {("config/last", False)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missed", [["config/missed", *"a" * 26], ["config/missed", *"abcdefghijklmnopqrstuvwxyz"]])
 def test_a_change_that_no_member_has_any_more_is_a_gap(missed: list[str]) -> None:
     assert "gone" in {last_seen(member, [], missed) for member in range(3)}

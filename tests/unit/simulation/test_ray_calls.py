@@ -300,6 +300,7 @@ class TestStatedRetries:
 
 
 class TestExplore:
+    @pytest.mark.slow
     @pytest.mark.parametrize("options", [{}, {"max_restarts": -1}], ids=["dead", "unavailable"])
     def test_rays_error_for_a_kill_is_no_bug_even_through_another_task(self, options: Any) -> None:
         @ray.remote(max_retries=-1)
@@ -308,6 +309,7 @@ class TestExplore:
 
         assert explore(driving(lambda: ray.get(ask.remote())), members=1, runs=8)["crash_points_tried"] == 4
 
+    @pytest.mark.slow
     def test_a_name_that_a_kill_has_freed_is_no_bug_but_one_that_the_program_has_freed_is(self) -> None:
         def main(is_dropped: bool) -> None:
             held = [Cell.options(name="cell", lifetime=None if is_dropped else "detached", get_if_exists=True).remote()]
@@ -360,6 +362,7 @@ class TestExplore:
         assert isinstance(failure.__cause__, ActorDiedError)
         assert "its owner 'Factory-1' has ended" in str(failure)
 
+    @pytest.mark.slow
     def test_a_constructors_error_is_reported_with_its_line(self) -> None:
         @ray.remote
         class Member:
@@ -394,6 +397,7 @@ class TestExplore:
         assert any(restarts)
         assert any(replacements)
 
+    @pytest.mark.slow
     def test_a_stall_finds_a_race_between_remote_calls_and_the_story_has_their_lines(self) -> None:
         @ray.remote(max_retries=0)
         def increment(cell: Any, delay_s: float) -> None:

@@ -200,6 +200,7 @@ for name in json.loads(sys.argv[1]):
 """
 
 
+@pytest.mark.slow
 def test_without_a_private_name_ray_calls_fail_and_plain_tasks_run() -> None:
     """The gate stays in its process, so each name gets a new one. In the last, every name is missing."""
     names = [*internals.SIMULATED_CALLS.names, "ray"]

@@ -53,7 +53,7 @@ class TestTheRun:
         assert not {"host", "cpu_count", "boot_id"} & {*run.meta}
         assert texts_of(analysis.resources(run)).count("not simulated") == 2
 
-    @pytest.mark.long
+    @pytest.mark.slow
     def test_one_seed_gives_equal_frames_also_in_another_process(self, run: analysis.Run) -> None:
         hashes = programs.frame_hashes(run)
         environment = os.environ | {"PYTHONHASHSEED": "113"}
@@ -171,6 +171,7 @@ WITHOUT_A_RUN = ("frame_from_rows", "save_timeline")
 
 @pytest.mark.long
 class TestAnalysis:
+    @pytest.mark.slow(except_cases=10)
     @pytest.mark.parametrize("name", sorted({*FUNCTIONS} - {*THROUGH_COMMANDS, *WITHOUT_A_RUN}))
     def test_a_function_takes_the_run_and_a_figure_names_the_seed(self, run: analysis.Run, name: str) -> None:
         arguments = OTHER_ARGUMENTS.get(name, lambda run: (run,))(run)
@@ -184,6 +185,7 @@ class TestAnalysis:
         else:
             assert result
 
+    @pytest.mark.slow
     @pytest.mark.usefixtures("without_pixels")
     def test_every_command_takes_the_run_and_names_the_seed(self, tmp_path: Path) -> None:
         with raft_actors.simulate(1, seed=7, record_dir=str(tmp_path)) as sim:

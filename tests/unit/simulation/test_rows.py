@@ -38,6 +38,7 @@ def text_of_report(run: analysis.Run, folder: Path) -> str:
     return html.unescape(re.sub(r'src="data:.*?"', "", (folder / "report.html").read_text()))
 
 
+@pytest.mark.slow(except_cases=1)
 @pytest.mark.parametrize(
     ("kind", "op", "members"), [("kill", "put", 3), ("pause", "get", 5), ("isolate", "put", 5), ("kill", "get", 3)]
 )
@@ -117,6 +118,7 @@ class TestRoles:
 
 
 class TestTheEndOfTheProgram:
+    @pytest.mark.slow
     @pytest.mark.parametrize(("op", "members"), [("put", 3), ("get", 5)])
     def test_it_is_no_failure(self, op: str, members: int, tmp_path: Path) -> None:
         with simulate(members, record_dir=str(tmp_path)) as sim:
@@ -134,6 +136,7 @@ class TestTheEndOfTheProgram:
         assert was_anything_slow(sim.run)[0].tone == "good"
         assert analysis.check_run(sim.run)
 
+    @pytest.mark.slow
     def test_a_run_without_any_latency_has_a_report(self, tmp_path: Path) -> None:
         with simulate() as sim:
             sim.connect().submit_put("k", 1)
@@ -236,6 +239,7 @@ class TestReport:
         assert sum(len(points_of(line)) for line in axes.get_lines()) == how.sum()
         assert sum(bool(re.fullmatch(r"[\d.]+ kB\n[\d.]+ ms", each.get_text())) for each in axes.texts) == how.sum()
 
+    @pytest.mark.slow
     def test_a_stopped_member_comes_first(self, tmp_path: Path) -> None:
         with pytest.raises(PeerFailed), simulate(record_dir=str(tmp_path), state_machine=Journal) as sim:  # noqa: PT012
             stopped_s = sim.now_s
@@ -247,7 +251,7 @@ class TestReport:
             assert f"\x1b[31m{line}" in CliRunner().invoke(main, [command, str(sim.run.path)], color=True).stdout
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("parameter", [None, "drop_request"])
 def test_the_runs_of_a_grid_form_curves(parameter: str | None) -> None:
     runs = {}

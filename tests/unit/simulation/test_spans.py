@@ -83,7 +83,7 @@ class TestTheManualsScheduler:
         assert {"job/claim/claim/disk", "job/acquire/enter", "job/transact/commit", "job/release/end_lease"} <= paths
         assert {path.split("/")[0] for path in paths} == {"job", "put"}
 
-    @pytest.mark.long
+    @pytest.mark.slow
     def test_the_statistics_and_plots_take_spans(self, scheduler: Run) -> None:
         spans = scheduler.spans
         counts = analysis.summary(spans, by=["op", "fault"]).groupby("op")["count"].sum()
@@ -101,12 +101,13 @@ class TestTheManualsScheduler:
         with pytest.raises(ConfigError, match='"ops" or "spans"'):
             analysis.explain(scheduler, "rpcs")
 
-    @pytest.mark.long
+    @pytest.mark.slow
     def test_the_report_shows_the_slowest_spans(self, scheduler: Run, tmp_path: Path) -> None:
         analysis.write_report(scheduler, analysis.check_run(scheduler), tmp_path / "report.html")
         assert "The slowest spans" in (tmp_path / "report.html").read_text()
 
 
+@pytest.mark.slow
 def test_a_long_wait_for_a_lock_is_reported_although_a_consumer_has_idled_for_longer(tmp_path: Path) -> None:
     with simulate(record_dir=str(tmp_path)) as sim:
         sim.task(hold, 8)
@@ -125,6 +126,7 @@ def test_a_long_wait_for_a_lock_is_reported_although_a_consumer_has_idled_for_lo
         assert "acquire" in CliRunner().invoke(main, [*command, str(path)], catch_exceptions=False).output
 
 
+@pytest.mark.slow
 def test_a_leader_and_an_idle_watch_are_not_slow_and_a_span_hides_no_marked_span() -> None:
     def lead(term: object) -> None:
         sim.sleep(3)
@@ -211,6 +213,7 @@ def test_the_calls_of_coroutines_get_the_same_rows() -> None:
     assert parts_of(sim.run, "job")["own_code_ms"].item() < 0.1
 
 
+@pytest.mark.slow
 def test_a_due_time_applies_to_the_outermost_spans_of_its_block() -> None:
     with simulate() as sim:
         store = sim.connect()
@@ -405,6 +408,7 @@ def test_the_stores_causes_reach_the_span_and_its_lateness_counts_once() -> None
     assert {"job/put/no leader", "job/put/enqueue"} <= paths_in(sim.run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_span_that_never_ends_is_visible_with_its_tags_and_its_wait(is_async: bool) -> None:
     def worker() -> None:

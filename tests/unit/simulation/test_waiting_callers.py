@@ -54,6 +54,7 @@ NO_WAITS: dict[str, tuple[Callable[[Any], Any], Any, list[int]]] = {
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.long
 class TestInAnOutage:
+    @pytest.mark.slow(except_cases=1)
     @pytest.mark.parametrize(("client_s", "answer_s"), [(None, 5), (2, 2)])
     def test_a_shorter_timeout_never_waits_longer(
         self, is_async: bool, client_s: float | None, answer_s: float
@@ -72,6 +73,7 @@ class TestInAnOutage:
                     sim.faults.heal()
         assert waited_s == pytest.approx(dict.fromkeys(waited_s, answer_s), abs=AT_ONCE_S)
 
+    @pytest.mark.slow
     def test_a_call_that_does_not_wait_has_no_limit_if_its_client_has_none(self, is_async: bool) -> None:
         with raft_actors.simulate(1, seed=1) as sim:
             store = sim.connect("ann", timeout_s=None)
@@ -134,6 +136,7 @@ class TestBehindOthersAtARateLimiter:
         limiter = (store.aio if is_async else store).rate_limiter("x")
         assert self.rejected_at_once(sim, limiter, 1, timeout_s) == pytest.approx(120, abs=0.2)
 
+    @pytest.mark.slow(except_cases=2)
     @pytest.mark.parametrize(
         ("counts", "count", "per_s", "burst", "wait_s_max"),
         [
@@ -276,6 +279,7 @@ async def first_value(store: kv.Client, silence_s: float, delay_s: float = 0) ->
 
 
 class TestAtAMemberThatHangs:
+    @pytest.mark.slow(except_cases=2)
     @pytest.mark.parametrize(("members", "silence_s"), [(3, 3), (3, 4.2), (3, 5), (3, 60), (5, 3), (5, 5)])
     def test_idle_watches_outlive_it(self, members: int, silence_s: float) -> None:
         """The watches are spread over the phases of their long polls."""
@@ -346,7 +350,7 @@ class TestAtAMemberThatHangs:
             assert next(patient).value == 1
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_reads_with_different_timeouts_are_as_fast_as_reads_with_one() -> None:
     def median_s(timeouts_s: tuple[float, float]) -> float:
         async def time_of_get(number: int) -> float:

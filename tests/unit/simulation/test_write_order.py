@@ -181,7 +181,7 @@ class TestHeldBack:
         assert waited_s < 0.02
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_many_callers_that_mix_writes_reads_and_delete_prefix_on_one_key_are_decided() -> None:
     async def call(store: kv.AsyncClient, rng: random.Random) -> None:
         for _ in range(10):

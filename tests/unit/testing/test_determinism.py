@@ -38,6 +38,7 @@ def test_a_correct_class_passes_although_its_snapshots_differ_and_a_query_raises
     assert_deterministic(Names, iter(COMMANDS), [b"", b"unknown"])
 
 
+@pytest.mark.slow
 def test_a_class_may_return_its_index_and_convert_a_given_time():
     class Converts(Names):
         converter = time.gmtime  # as in a logging.Formatter
@@ -69,6 +70,7 @@ SOURCES = {
 }
 
 
+@pytest.mark.slow(except_cases=3)
 @pytest.mark.parametrize("source", SOURCES.values(), ids=SOURCES)
 def test_what_differs_between_members_is_found(source):
     class Local(Names):
@@ -94,6 +96,7 @@ print(time.ctime(), time.asctime(), time.strftime("%Y"), time.gmtime(time.time_n
     assert ["1999" in line for line in lines.splitlines()] == [True] * 9
 
 
+@pytest.mark.slow
 def test_an_expiry_that_the_class_has_stored_is_found_and_one_from_the_command_passes():
     class Voucher(Names):
         def now(self, command):
@@ -112,6 +115,7 @@ def test_an_expiry_that_the_class_has_stored_is_found_and_one_from_the_command_p
     assert_deterministic(Corrected, [b"0", b"60", b"7200"])
 
 
+@pytest.mark.slow
 def test_the_clock_is_blamed_and_not_restore_however_slow_the_machine_is(monkeypatch):
     """Loading the class seems to take hours, and longer in each process than in the one before."""
 
@@ -134,6 +138,7 @@ def test_the_clock_is_blamed_and_not_restore_however_slow_the_machine_is(monkeyp
         assert_deterministic(Voucher, COMMANDS)
 
 
+@pytest.mark.slow
 def test_a_class_passes_if_it_reads_and_stores_the_clock_but_no_answer_depends_on_that():
     class Stamps(Names):
         def apply(self, index, command):
@@ -150,6 +155,7 @@ def test_a_class_passes_if_it_reads_and_stores_the_clock_but_no_answer_depends_o
     assert_deterministic(Stamps, COMMANDS)
 
 
+@pytest.mark.slow(except_cases=3)
 @pytest.mark.parametrize(
     ("machine", "report"),
     [
@@ -171,6 +177,7 @@ def test_a_fault_is_reported_with_its_cause(machine, report, monkeypatch):
         assert_deterministic(machine, COMMANDS, [b""])
 
 
+@pytest.mark.slow
 def test_sqlite_passes_once_it_allows_other_threads():
     class Allows(OnSqlite):
         check_same_thread = False
@@ -214,6 +221,7 @@ def test_echo():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "last_line", "error"),
     [

@@ -20,7 +20,7 @@ from tests.support.cluster.world import FAST, PATIENCE_S
 pytestmark = [
     pytest.mark.libraries,
     pytest.mark.cluster,
-    pytest.mark.slow_cluster,
+    pytest.mark.slow,
     pytest.mark.usefixtures("forked_drivers"),
 ]
 

@@ -206,6 +206,7 @@ SHARINGS = [
 
 
 class TestEntriesShare:
+    @pytest.mark.slow(except_cases=5)
     @pytest.mark.parametrize("share", SHARINGS)
     @pytest.mark.parametrize("make", [Job, dict, deque, pd.DataFrame, lambda: ([],), lambda: np.zeros(1)])
     def test_a_whole_entry_is_rejected_and_each_cure_works(self, share: Any, make: Any) -> None:

@@ -226,6 +226,7 @@ def test_every_kind_of_commit_makes_space(commit: str, kv_store: kv.Client) -> N
         sources["ann"].grow.remote(2**20).result(LONG_S)
 
 
+@pytest.mark.slow
 @small_store
 @both_kinds
 def test_concurrent_calls_share_the_space_that_one_of_them_frees(cls: type) -> None:

@@ -55,6 +55,7 @@ ITEMS: dict[str, tuple[int, Callable[[int], Any]]] = {
 }
 
 
+@pytest.mark.slow(except_cases=4)
 @pytest.mark.long
 @PLACES
 @pytest.mark.parametrize("kind", ITEMS)
@@ -191,7 +192,7 @@ def test_random_edits_leave_few_packs_and_no_unused_chunk(do_hashes_collide: boo
         assert len(stored["a/x"]["buffers"]) <= 1 + 2 * sum(map(len, items)) / packing.PACK_BYTES
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @given(st.lists(st.lists(st.sampled_from([b"B\2\0\0\0", b"C\x10", b"\x96", bytes(8)]) | st.binary(max_size=20))))
 def test_any_bytes_are_joined_as_they_were(frames: list[list[bytes]]) -> None:
     pieces = [b"".join([pickle.FRAME, bytes(8), *frame]) for frame in frames]

@@ -337,6 +337,7 @@ def test_lost_compression_is_growth(ann: Ann, size: int, value_of: Callable[[int
     assert ann.call("read") == before
 
 
+@pytest.mark.slow
 def test_counting_and_trimming_work_in_a_full_store(ann: Ann) -> None:
     dicts = [{"text": text(300, number)} for number in range(500)]
     ann.change(texts(40), tuple(range(40)), count=1000, numbers=list(range(20_000)), dicts=dicts)
@@ -495,6 +496,7 @@ def random_value(draw: random.Random) -> Any:
     return bytes(size) if kind == "zeros" else None
 
 
+@pytest.mark.slow(except_cases=1)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])
 def test_random_changes_and_faults_leave_the_state_of_a_plain_dict(
     ann: Ann, commits: Commits, seed: int, monkeypatch: pytest.MonkeyPatch

@@ -134,7 +134,7 @@ def test_stored_results_keep_their_expiry() -> None:
         assert target.order("b") == order
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_steps", "leases")
 @pytest.mark.parametrize("old", [None, ["old"]])
 def test_a_crash_before_any_request_leaves_all_or_nothing(old: Any, store: kv.Client) -> None:
@@ -166,7 +166,7 @@ def test_busy_actors_neither_delay_nor_tear_a_copy(store: kv.Client, monkeypatch
     assert call(str(len(copied)), target.add, "new") == len(orders(store) or ())
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_steps", "leases")
 @pytest.mark.parametrize("exists", [False, True])
 @pytest.mark.parametrize("rival", ["start", "deletion", "copy"])

@@ -383,6 +383,7 @@ ASYNC_USES = [
 ]
 
 
+@pytest.mark.slow(except_cases=10)
 @pytest.mark.usefixtures("without_collector")
 @pytest.mark.parametrize(
     ("cls", "name", "error", "args"),

@@ -39,6 +39,7 @@ def small_heap_for_each_test() -> None:
         gc.freeze()
 
 
+@pytest.mark.slow(except_cases=14)
 @pytest.mark.long
 @pytest.mark.usefixtures("leases")
 @pytest.mark.parametrize("subject", SUBJECTS.values(), ids=repr)
@@ -62,7 +63,7 @@ def test_the_plain_class_explains_every_history(subject: Subject) -> None:
     print(subject, dict(+seen))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @settings(
     max_examples=10 * LONG_RUN or 10,
     derandomize=not LONG_RUN,
@@ -75,7 +76,7 @@ def test_values_of_any_class_are_saved_through_any_alias(cls: type, script: list
     check(subject, history_of(subject, script, Counter()))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(x for x in SUBJECTS if not SUBJECTS[x].is_large) if LONG_RUN else ["Window"])
 def test_containers_that_are_saved_as_diffs_give_the_plain_results(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     subject, saved = SUBJECTS[name], diffs.lower_limits(monkeypatch, items_min=20 if name == "Window" else 2)
@@ -94,7 +95,7 @@ def test_containers_that_are_saved_as_diffs_give_the_plain_results(name: str, mo
     assert name != "Window" or (saved["diff"] and saved["compaction"])
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS if LONG_RUN else ["crash after"])
 def test_a_fault_at_each_write_of_a_staged_compaction(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     subject, saved = SUBJECTS["Window"], diffs.lower_limits(monkeypatch, items_min=20)

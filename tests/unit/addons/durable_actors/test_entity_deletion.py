@@ -548,7 +548,7 @@ def test_a_timer_lets_its_own_entity_expire_unless_it_makes_a_change(changes: bo
     assert sessions.ids() == ["ann"] * changes
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_items_that_fit_into_a_commit_also_fit_beside_a_self_deletion(store: kv.Client) -> None:
     class Leaving(Session):
         def fill(self) -> None:

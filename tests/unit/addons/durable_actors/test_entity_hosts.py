@@ -928,7 +928,7 @@ def test_a_host_reports_its_status_and_metrics_while_the_plan_names_it(
     assert values["raft_entities_overdue_messages"] == 5
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_figures")
 def test_the_report_has_one_line_with_the_last_counts_of_a_collection(
     world: World, store: kv.Client, tmp_path: Path, loop: asyncio.AbstractEventLoop

@@ -347,6 +347,7 @@ def test_a_once_id_applies_once_across_maps_and_calls(cls: type) -> None:
     assert diaries["ann"].write_once.remote(2, "b").result(LONG_S) == lines_of(diaries) == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_a_repeated_job_with_more_rows_than_keep_calls_takes_effect_once() -> None:
     @kv.durable(keep_calls=500)
     class Total:
@@ -505,6 +506,7 @@ def test_one_bad_row_of_600_fails_alone_and_can_be_mapped_again() -> None:
     assert lines_of(ledgers) == ([*range(100), *range(101, 600), 100], [])
 
 
+@pytest.mark.slow(except_cases=2)
 @pytest.mark.parametrize("kv_store_options", [{"config": kv.Config(limits=kv.Limits(state_bytes_max=QUOTA_BYTES))}])
 @pytest.mark.parametrize("method", ["step", "step_once"])
 @pytest.mark.parametrize("seed", range(4))
@@ -639,6 +641,7 @@ def test_a_deletion_interrupts_only_the_running_rows_of_its_entity(cls: type) ->
     assert answered == ["b"]
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize("event", ["crash", "deployment", "forced move"])
 @pytest.mark.parametrize("run_s", [0, math.inf])

@@ -175,6 +175,7 @@ def test_the_watchdog_forgets_idle_objects_that_are_discarded_or_freed(rounds: R
     assert not watchdog._check_due()
 
 
+@pytest.mark.slow
 def test_an_entity_that_was_called_once_keeps_little_memory() -> None:
     """The bytes include the entity's keys in the store. The median ignores the few calls that let a shared table grow,
     or during which garbage is collected."""
@@ -189,6 +190,7 @@ def test_an_entity_that_was_called_once_keeps_little_memory() -> None:
     assert entity_bytes < 46_500
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("call_count", "trim_count"), [(64, 0), (300, 1)])
 def test_a_host_returns_memory_once_after_a_large_burst_of_calls(
     call_count: int, trim_count: int, monkeypatch: pytest.MonkeyPatch

@@ -141,6 +141,7 @@ READS: dict[str, Callable[[Any], int]] = {
 }
 
 
+@pytest.mark.slow(except_cases=6)
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.parametrize("polls", [0, 3])
 @pytest.mark.parametrize("is_copied", [False, True])

@@ -60,7 +60,7 @@ def used_bytes(store: kv.Client) -> int:
     return sum(store.encode(value).size_bytes for value in store.scan(".durable/data/").values())
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_state_and_a_change_may_be_larger_than_a_commit_and_a_small_change_stays_small(
     rig: DurableRig, store: kv.Client
 ) -> None:
@@ -76,7 +76,7 @@ def test_a_state_and_a_change_may_be_larger_than_a_commit_and_a_small_change_sta
     assert used_bytes(store) < 10_000
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("item_count", "item_bytes", "entry_count", "entry_bytes"),
     [(9000, 1, 1500, 300), (15, MIB // 2, 5, 300_000)],
@@ -166,7 +166,7 @@ def test_a_change_that_a_full_store_has_rejected_leaves_no_staged_key(rig: Durab
     assert not [key for key in store.scan() if "/staged/" in key]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_full_store_rejects_growth_but_lets_the_actor_restart_read_and_drain(store: kv.Client) -> None:
     Depot().do(lambda self: (self.blobs.extend(range(5)), self.fill(12_000, bytes(300))))  # too large for pages
     store.set_quota(1)

@@ -523,6 +523,7 @@ PAIRS = [*(("the item", x) for x in PLACES if x != "the item"), ("an entry", "in
 
 
 class TestAWholeItemIsShared:
+    @pytest.mark.slow(except_cases=9)
     @pytest.mark.parametrize("when", ["the same call", "a later call", "after a restart"])
     @pytest.mark.parametrize(("first", "second"), [*PAIRS, *(x[::-1] for x in PAIRS)])
     def test_it_stays_one_object_until_one_place_lets_go(

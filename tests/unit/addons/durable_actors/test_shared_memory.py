@@ -84,6 +84,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow(except_cases=13)
 @pytest.mark.parametrize("case", CASES, ids=range(len(CASES)))
 def test_a_write_reaches_what_it_reached_before(case: str) -> None:
     for place in PLACES:

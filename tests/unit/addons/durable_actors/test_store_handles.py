@@ -138,6 +138,7 @@ def test_a_payment_in_a_restored_store_stays_there(caplog: pytest.LogCaptureFixt
     assert caplog.messages == []
 
 
+@pytest.mark.slow(except_cases=4)
 @pytest.mark.parametrize("kind", HANDLES)
 def test_each_kind_of_handle_moves_from_each_place(kind: str, staging_clock: ManualClock) -> None:
     get(bank_in("prod")["ann"].keep.remote(kind, "prod"))

@@ -72,6 +72,7 @@ def test_a_transfer_to_an_invalid_id_changes_nothing(receiver: Any) -> None:
     assert balances_of(accounts, "ann", "bob") == [900, 1100]
 
 
+@pytest.mark.slow(except_cases=2)
 @pytest.mark.parametrize("sends_first", [True, False])
 @pytest.mark.parametrize("loses", ["requests", "answers"])
 @pytest.mark.parametrize("stalled_count", [1, 3])

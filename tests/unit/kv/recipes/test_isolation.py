@@ -92,6 +92,7 @@ class TestReads:
             api.transact(reject)
         assert runs == [None]
 
+    @pytest.mark.slow(except_cases=4)
     @pytest.mark.long
     @pytest.mark.parametrize(
         "call", [lambda t: t.get("a"), lambda t: t.get_many(["a"]), lambda t: t.put("a", 1), lambda t: t.delete("a")]
@@ -267,7 +268,7 @@ class TestContention:
             list(threads.map(lambda _: store.transact(add, timeout_s=60), range(50)))
         assert (store.get("sum"), next(runs)) == (50, 99)
 
-    @pytest.mark.long
+    @pytest.mark.slow
     def test_8_independent_clients_all_succeed(self, store: kv.Client, servers: WatchedServers) -> None:
         """A client of another name stands for another process."""
 

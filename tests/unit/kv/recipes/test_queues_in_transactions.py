@@ -334,7 +334,7 @@ class TestDequeue:
         run(dequeuing(api, "a"))
         assert [item.key for item in jobs.state().items] == ["older"]
 
-    @pytest.mark.long
+    @pytest.mark.slow
     def test_dequeue_rejects_a_search_through_a_long_queue(self, store: kv.Client, api: Api) -> None:
         jobs = store.queue("jobs", tries=1)
         jobs.put_nowait_batch(range(CALL_KEYS_MAX))
