@@ -146,4 +146,4 @@ def _definitions_replaced(definitions: Definitions) -> Iterator[str]:
     for owner, before in definitions:
         for name, value in before.items():
             if vars(owner).get(name) is not value and (callable(value) or name.isupper()):
-                yield f"a patch of {owner.__name__}.{name}"
+                yield f"a patch of {owner.__name__}.{name}, by any test of this run"

@@ -219,7 +219,10 @@ def replay_warnings(
 
 
 def _replaying(opened: Mapping[MemberId, OpenedLog]) -> list[MemberId]:
-    """Returns the members that may apply old commands. The disks alone decide, because the leader may change."""
+    """Returns the members that may apply old commands. The disks alone decide, because the leader may change.
+
+    A member that has not answered is not named, and neither is one that could replay only under that member's lead.
+    """
     # A snapshot covers only committed entries, so a member whose log ends before one cannot be elected (§5.4.1).
     committed_index = max((log.snapshot_index for log in opened.values()), default=0)
     # A member whose log ends before the leader's snapshot fetches that snapshot, and applies none of its own entries.

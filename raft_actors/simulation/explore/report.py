@@ -37,8 +37,8 @@ MAY_NEED_MORE_TIME: Final = (
     "the faults too, as in time_limit_s=3600."
 )
 IN_THE_STORY: Final = (
-    "Among the faults and calls above, the violation is at {:,.3f} s, because their times count from the scenario's "
-    "start. The times of the violation's message and of error.run count from the members' start."
+    "The violation is at {:,.3f} s after the scenario's start, from which the faults and calls above count. Its own "
+    "message and error.run count from the members' start."
 )
 ONLY_SIMULATED: Final = "This can happen on Ray too, but only a simulation can aim a kill or a pause at a task."
 MAY_NEED_A_PATCH: Final = (

@@ -226,7 +226,6 @@ def trio(ray_cluster: None, module_data_dir: str) -> Iterator[str]:
 
 
 class TestTheCommands:
-    @pytest.mark.slow
     def test_each_member_command_of_the_cli_works(self, trio: str) -> None:
         def run(*words: str, code: int = 0) -> tuple[str, str]:
             result = CliRunner().invoke(cli, ["--name", trio, *words, "--format", "json"], prog_name="raft-kv")

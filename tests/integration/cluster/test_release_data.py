@@ -7,12 +7,16 @@ from pathlib import Path
 import pytest
 from packaging.version import Version
 
-from raft_actors import kv
+from raft_actors import __version__, kv
 from tests.support.cluster.world import shutting_down
 from tests.support.releases import NAME, RELEASES, ReleaseData, guests
 from tests.support.releases.workload import check
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("ray_cluster", "a_real_disk")]
+
+PREVIOUS = [each for each in RELEASES if not Version(each).is_devrelease and Version(each) < Version(__version__)][-1]
+CASES = [pytest.param(each, marks=[] if each in (RELEASES[0], PREVIOUS) else pytest.mark.slow) for each in RELEASES]
+"""In CI, tests/unit/kv/test_release_data.py replays the other releases' data without Ray."""
 
 
 def check_everything(store: kv.Client, release: str) -> None:
@@ -25,8 +29,7 @@ def check_everything(store: kv.Client, release: str) -> None:
     check(store, "log/")
 
 
-@pytest.mark.slow(except_cases=2)
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", CASES)
 def test_a_crashed_directory_resumes(release: str, tmp_path: Path) -> None:
     data = ReleaseData.unpack(release, tmp_path)
     moved = kv.ArchiveConfig(detach=True)  # the release wrote the archive at another path
@@ -39,8 +42,7 @@ def test_a_crashed_directory_resumes(release: str, tmp_path: Path) -> None:
         store.flush()
 
 
-@pytest.mark.slow(except_cases=2)
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", CASES)
 def test_an_archive_is_restored(release: str, tmp_path: Path, data_dir: str) -> None:
     data = ReleaseData.unpack(release, tmp_path)
     with shutting_down(NAME), kv.start(NAME, members=1, data_dir=data_dir, storage_path=data.storage_path) as store:

@@ -233,7 +233,6 @@ def test_a_machine_that_cannot_be_snapshotted_continues_until_its_log_is_full(
     assert os.path.isdir(data_dir)
 
 
-@pytest.mark.slow
 def test_a_member_that_cannot_write_a_snapshot_is_backed_up_from_memory(
     ray_cluster: None, data_dir: str, group_name: str, tmp_path: Path
 ) -> None:

@@ -21,7 +21,6 @@ def test_a_lost_majority_is_recovered_only_when_that_is_allowed() -> None:
     assert counts["fault before actors.any_exist"]
 
 
-@pytest.mark.slow
 def test_the_keeper_may_crash_before_every_change_of_a_recovery() -> None:
     counts = sum(map(RecoveryWorld.crash_everywhere, (19, 29)), Counter[str]())
     assert counts["recovered once"] > 40

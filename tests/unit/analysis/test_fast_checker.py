@@ -188,7 +188,8 @@ def compare(form: Form, seeds: range) -> Counter[str]:
     return outcomes
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_cases=1)
+@pytest.mark.long
 @pytest.mark.parametrize(("form", "first_seed"), [("hashed", 0), ("revealed", HISTORIES)])
 def test_random_histories_are_confirmed_only_if_the_full_checkers_agree(form: str, first_seed: int) -> None:
     outcomes = compare(FORMS[form], range(first_seed, first_seed + HISTORIES))

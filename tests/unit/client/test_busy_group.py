@@ -75,7 +75,8 @@ class BusyGroup:
             heapq.heappush(self._ticks, (tick_ms, number))
 
 
-@pytest.mark.slow
+@pytest.mark.slow(except_cases=2)
+@pytest.mark.long
 @pytest.mark.parametrize("clients", [10, 60, 200])
 def test_throughput_stays_near_capacity_with_any_number_of_clients(clients: int) -> None:
     """With 200 clients an answer takes two seconds, five times the initial attempt timeout."""

@@ -276,7 +276,7 @@ class TestExplore:
         assert "which member 0 committed" in (tmp_path / "violation.html").read_text()
         first_call_s = caught.value.story.query("kind == 'call' and what.str.startswith('put')")["began_s"].min()
         story_start_s = caught.value.run.ops.query("op == 'put'")["t_invoke"].min() / 1e9 - first_call_s
-        assert f"the violation is at {replay.at_s - story_start_s:.3f} s" in caught.value.message
+        assert f"The violation is at {replay.at_s - story_start_s:.3f} s" in caught.value.message
 
     @pytest.mark.slow(except_cases=1)
     @pytest.mark.long

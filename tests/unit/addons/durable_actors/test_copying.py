@@ -134,7 +134,7 @@ def test_stored_results_keep_their_expiry() -> None:
         assert target.order("b") == order
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("small_steps", "leases")
 @pytest.mark.parametrize("old", [None, ["old"]])
 def test_a_crash_before_any_request_leaves_all_or_nothing(old: Any, store: kv.Client) -> None:

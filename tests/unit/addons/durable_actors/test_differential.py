@@ -95,7 +95,7 @@ def test_containers_that_are_saved_as_diffs_give_the_plain_results(name: str, mo
     assert name != "Window" or (saved["diff"] and saved["compaction"])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("fault", FAULTS if LONG_RUN else ["crash after"])
 def test_a_fault_at_each_write_of_a_staged_compaction(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     subject, saved = SUBJECTS["Window"], diffs.lower_limits(monkeypatch, items_min=20)
