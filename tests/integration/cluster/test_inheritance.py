@@ -129,9 +129,9 @@ from raft_actors.faults import control
 from raft_actors.network.actors import find_actor
 from raft_actors.network.names import faults_name
 from tests.support.cluster.world import FAST, eventually
-address, name, data_dir, folder = sys.argv[1:]
-# As under `uv run`, if Ray cannot build the project's environment.
-ray.init(address=address, log_to_driver=False, logging_level="ERROR", runtime_env={"py_executable": "false"})
+name, data_dir, folder = sys.argv[1:]
+broken = {"py_executable": "false"}  # as under `uv run`, if Ray cannot build the project's environment
+ray.init("local", num_cpus=2, include_dashboard=False, log_to_driver=False, logging_level="ERROR", runtime_env=broken)
 options = {"members": 1, "data_dir": data_dir, "config": kv.Config(raft=FAST)}
 
 def attempt(label, call, *arguments, **keywords):
@@ -161,11 +161,14 @@ attempt("RECOVER", kv.admin.plan_recovery, name, 0, data_dir=data_dir)
 """
 
 
-def test_a_job_that_can_run_no_task_starts_and_records_a_store(group_name: str, data_dir: str, tmp_path: Path) -> None:
-    """The calls that do need a task of the job name its environment, and leave no injector that would never start."""
+def test_a_job_that_can_run_no_task_starts_and_records_a_store(data_dir: str, tmp_path: Path) -> None:
+    """The calls that do need a task of the job name its environment, and leave no injector that would never start.
+
+    The job has a Ray of its own, because each worker that fails to start holds up other jobs' workers for a minute.
+    """
     (tmp_path / "driver.py").write_text(JOB_WITHOUT_WORKERS)
-    arguments = ray.get_runtime_context().gcs_address, group_name, data_dir, str(tmp_path)
-    output = run_script(tmp_path / "driver.py", *arguments, environment={"PYTHONPATH": str(REPOSITORY)}, timeout_s=240)
+    environment = {"PYTHONPATH": str(REPOSITORY), "RAFT_ACTORS_HOME": str(tmp_path / "home")}
+    output = run_script(tmp_path / "driver.py", "job", data_dir, str(tmp_path), environment=environment, timeout_s=480)
     errors = dict(re.findall(r"(?m)^([A-Z]+) (.*)", output))
     assert "record_dir='/proc/nowhere' cannot be written" in errors["UNWRITABLE"]
     (run,) = (tmp_path / "runs").iterdir()
