@@ -221,7 +221,7 @@ def replay_warnings(
 def _replaying(opened: Mapping[MemberId, OpenedLog]) -> list[MemberId]:
     """Returns the members that may apply old commands. The disks alone decide, because the leader may change.
 
-    A member that has not answered is not named, and neither is one that could replay only under that member's lead.
+    `opened` lacks the members that have not answered. If the leader is among them, the result may miss a follower.
     """
     # A snapshot covers only committed entries, so a member whose log ends before one cannot be elected (§5.4.1).
     committed_index = max((log.snapshot_index for log in opened.values()), default=0)
