@@ -214,11 +214,14 @@ def test_the_manuals_steps_upgrade_durable_actors_and_find_a_forgotten_one(
 
         found = cluster.run(ACTORS + AFTER_THE_UPGRADE)
         assert "across_jobs=True" in found["unasked"]
-        # A process that cannot import an actor's class passes no argument by position, and modules have moved since.
-        # From 1.1 on, _renamed.py leads to them. The call then waits for the store that the upgrade has ended.
-        assert found["forgotten"].startswith(QUOTED if old_release == "1.0.0" else "GetTimeoutError")
+        if old_release == "4.0.0":  # its client speaks today's protocol, so the call commits
+            assert (found["forgotten"], found["counts"]) == (2, [2, 2, 3])
+        else:
+            # A process that cannot import an actor's class passes no argument by position, and modules have moved.
+            # From 1.1 on, _renamed.py leads to them. The call then waits for the store that the upgrade has ended.
+            assert found["forgotten"].startswith(QUOTED if old_release == "1.0.0" else "GetTimeoutError")
+            assert found["counts"] == [2, 2, 2]
         assert f"`{QUOTED}`" in UPGRADE_PAGE
-        assert found["counts"] == [2, 2, 2]
         output = shell(cluster, sys.executable, steps(5))
         assert ("No problems found." in output, "1" in output.splitlines()) == (True, True), output
 
