@@ -92,8 +92,8 @@ def test_leaders_that_are_cut_off_leave_logs_that_differ() -> None:
         fault_every_us=300_000,
         fault_every_events=30,
         administered=True,
-        admin_every_us=300_000,
-        admin_every_events=40,
+        admin_every_us=100_000,
+        admin_every_events=10,
         keeper_share=0.0,
     )
 
@@ -137,11 +137,11 @@ def test_members_crash_while_they_install_snapshots() -> None:
         sizes=(3,),
         spare=0,
         snapshot_log_bytes=2,
-        faults=("outrun", "strike_snapshot", "kill_peer"),
+        faults=("outrun", "strike_snapshot", "strike_snapshot", "strike_snapshot"),
         fault_every_us=100_000,
         fault_every_events=10,
         administered=False,
-        disk_us=(50_000, 200_000),
+        disk_us=(150_000, 400_000),
         naming_us=(20, 100),
         filing_us=(20, 100),
     )
@@ -169,6 +169,7 @@ def test_heartbeats_are_answered_during_every_kind_of_write() -> None:
         naming_us=(20, 100),
         filing_us=(20, 100),
         hoarders=(),
-        lease_reads=0.3,
+        in_parallel=3,
+        lease_reads=1.0,
         rates=(RATE_ONE,) * 3,
     )
