@@ -49,9 +49,10 @@ pytest_plugins = [
 settings.register_profile("repeatable", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("repeatable")
 
-# Hypothesis would parse every imported module of ours, and draw some of its literals. That takes seconds, and a test
-# would get other examples alone than in a whole run. There is no setting for it.
+# Hypothesis would parse every imported module of ours, and draw some of its literals. That takes seconds in each
+# process, and an edit of any module would change a test's examples. There is no setting for it.
 pytest.MonkeyPatch().setattr(providers, "is_local_module_file", lambda _: False)
+pytest.MonkeyPatch().setattr(providers, "constants_from_imports", lambda _: providers.Constants())
 
 
 CLUSTER_TIMEOUT_S = 600
