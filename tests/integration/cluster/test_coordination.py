@@ -148,6 +148,7 @@ class TestHolderFailures:
         assert "the lock 'block' of the enclosing" in ray.get(writing, timeout=SLOW_S)
         assert store.get("block/result") == "new"
 
+    @pytest.mark.slow
     def test_a_holder_keeps_its_lock_while_leaders_stall_and_die(self, store: kv.Client) -> None:
         store.put("kept/begin", -1)
         with store.lock("kept", ttl_s=TTL_S) as held, store.watch("kept/") as watch:

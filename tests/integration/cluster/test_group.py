@@ -126,6 +126,7 @@ class TestTheKeeperBringsMembersBack:
         assert again.directory_id == before.directory_id, "it must come back with its data"
         assert (again.incarnation or 0) > (before.incarnation or 0)
 
+    @pytest.mark.slow
     def test_the_keeper_recreates_a_peer_that_ray_will_not_restart(self, group: raft_actors.Group) -> None:
         self.end_permanently(group, 1)
 

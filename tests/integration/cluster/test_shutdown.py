@@ -279,6 +279,7 @@ def test_shutdown_works_when_the_keeper_and_the_member_are_dead(group_name: str,
     assert (Path(data_dir) / group_name / "0" / "IDENTITY").exists()
 
 
+@pytest.mark.slow(except_cases=1)
 @pytest.mark.parametrize("somebody_knows", [True, False])
 def test_delete_data_without_a_keeper_asks_a_peer_for_the_path_or_fails(
     somebody_knows: bool, group_name: str, data_dir: str
@@ -296,6 +297,7 @@ def test_delete_data_without_a_keeper_asks_a_peer_for_the_path_or_fails(
     assert (Path(data_dir) / group_name).exists() is not somebody_knows
 
 
+@pytest.mark.slow
 def test_a_keeper_that_restarts_during_the_shutdown_leaves_no_members(
     group_name: str, data_dir: str, when_members_have_ended: Callable[[Callable[[], object]], None]
 ) -> None:
@@ -312,6 +314,7 @@ def test_a_keeper_that_restarts_during_the_shutdown_leaves_no_members(
     assert not (Path(data_dir) / group_name).exists()
 
 
+@pytest.mark.slow
 def test_an_injector_created_during_the_shutdown_is_stopped_too(
     group_name: str, data_dir: str, when_members_have_ended: Callable[[Callable[[], object]], None]
 ) -> None:

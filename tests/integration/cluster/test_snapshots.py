@@ -106,6 +106,7 @@ def test_no_data_is_lost_when_every_process_is_killed(store: kv.Client) -> None:
     assert store.get_many(list(written)) == written
 
 
+@pytest.mark.slow
 def test_a_peer_that_died_alone_has_its_snapshot_and_its_application_continues(store: kv.Client) -> None:
     written = fill(store, "p")
     before = members()
@@ -142,6 +143,7 @@ def test_a_member_that_lags_behind_the_compacted_log_gets_a_snapshot(store: kv.C
     assert all(member.stall_ms_max is not None and member.server_stall_ms_max is not None for member in members())
 
 
+@pytest.mark.slow
 def test_a_member_with_a_damaged_snapshot_falls_back_to_the_previous_one(
     ray_cluster: None, data_dir: str, group_name: str
 ) -> None:
