@@ -14,6 +14,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -216,6 +217,22 @@ def test_a_quick_repeat_passes_a_half_open_connection(
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.slow
+def test_a_deletion_fails_a_writer_and_the_client_finds_the_next_stores_port(
+    group_name: str, data_dir: str, ray_calls: mock.Mock
+) -> None:
+    with kv.start(group_name, members=1, data_dir=data_dir) as store, ThreadPoolExecutor(1) as thread:
+        (old := Appender(store, ray_calls)).await_fast_path()
+        writing = thread.submit(old.append, 1_000_000)
+        kv.shutdown(group_name, delete_data=True)
+        assert isinstance(writing.exception(PATIENCE_S), OperationError)
+
+        kv.start(group_name, members=1, data_dir=data_dir).close()
+        (far := Appender(store, ray_calls)).await_fast_path()
+        far.assert_each_once()
+        assert store.get(old.key) is None
+
+
 def test_a_forked_child_is_rejected_and_leaves_its_parents_connection_intact(far: Appender) -> None:
     def call_in_child() -> None:
         with pytest.raises(kv.errors.UnsupportedEnvironment, match="forked"):

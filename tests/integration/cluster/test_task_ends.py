@@ -5,6 +5,7 @@ A write fails by appending a list to the int at "number".
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import secrets
@@ -18,7 +19,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.kv.errors import TypeMismatch
-from tests.support.cluster.world import FAST, PATIENCE_S, shutting_down
+from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -97,6 +98,33 @@ def test_a_lost_acquire_fences_another_client_until_its_task_ends(store: kv.Clie
         return is_first
 
     assert (get(task.remote()), store.get("another client"), store.get("the same client")) == (False, False, False)
+
+
+@SLOW
+def test_a_cancellation_ends_the_fences_of_a_task(store: kv.Client, connect: Any) -> None:
+    """A worker's first task loses its lock, and waits to be cancelled. Its second task writes."""
+
+    @ray.remote
+    def task(number: int) -> None:
+        client = vars(kv).setdefault(f"cancelled for {connect().group}", connect())
+        if client.counter(f"cancelled in {os.getpid()}").add(1) > 1:
+            client.put("after a cancellation", True)
+            return
+        client.end_lease(client.lock("y").acquire().id)
+        client.put(f"waiting/{number}", True, fence=None)
+        while True:
+            time.sleep(0.01)
+
+    def run(number: int) -> None:
+        ref = task.remote(number)
+        eventually(lambda: ray.wait([ref], timeout=0)[0] or store.get(f"waiting/{number}"))
+        ray.cancel(ref)
+        with contextlib.suppress(ray.exceptions.TaskCancelledError):
+            get(ref)
+
+    for number in range(10):
+        run(number)
+    assert (store.get("waiting/0"), store.get("after a cancellation")) == (True, True)
 
 
 @SLOW

@@ -5,6 +5,7 @@ Otherwise Ray's retry would get the recorded result, and nobody would hear of th
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -35,3 +36,26 @@ def test_a_retry_repeats_the_write(rig: DurableRig, options: dict[str, Any]) -> 
     store.delete("results")
     attempt()
     assert store.get("results") == [1]
+
+
+def test_a_retry_of_a_resumable_generator_does_not_hide_the_failure(rig: DurableRig) -> None:
+    @kv.durable
+    class Saver:
+        @kv.resumable
+        def save(self) -> Iterator[int]:
+            self.has_saved = True
+            yield 1
+            kv.connect().submit_append("results", [1])
+
+    def attempt() -> None:
+        call("same", lambda: list(saver.save()))
+        finish_task(is_method=True)
+
+    store, saver = kv.connect(), Saver()
+    rig.processes[-1].has_own_process = True
+    store.put("results", "no list")
+    with pytest.raises(TypeMismatch, match="nobody has read"):
+        attempt()
+    store.delete("results")
+    with pytest.raises(kv.Interrupted):
+        attempt()
