@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 import time
@@ -21,6 +22,7 @@ from raft_actors.kv.cli.bench_faults import Setup
 from raft_actors.kv.cli.bench_load import PlannedCall
 from raft_actors.kv.cli.main import cli
 from tests.support.cluster.programs import joining_environment
+from tests.support.cluster.world import shutting_down
 from tests.support.repository.blocks import EXPERIMENTS, SWEEP
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("ray_cluster", "a_real_disk")]
@@ -152,7 +154,9 @@ def test_ten_lines_of_an_example_draw_their_figure(name: str, drawn: str, expect
     assert len([line for line in example.partition("ray.init()")[2].splitlines() if line]) <= 10
     program = f"{example}\nimport json\naxes = plt.gca()\nprint(json.dumps({drawn}))"
     environment = joining_environment() | {"RAFT_ACTORS_HOME": str(tmp_path)}
-    printed = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=environment, text=True)
+    (store,) = re.findall(r'kv\.start\("(\w+)"', example)
+    with shutting_down(store):  # after a failure, its members would slow all later tests down
+        printed = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=environment, text=True)
     assert json.loads(printed.splitlines()[-1]) == expected
 
 
