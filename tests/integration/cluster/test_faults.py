@@ -625,9 +625,8 @@ def test_a_damaged_member_is_replaced_and_a_wiped_one_does_not_rejoin(store: kv.
 @pytest.mark.slow
 def test_kill_node_removes_one_of_three_nodes_and_the_store_continues(module_data_dir: str) -> None:
     """The injector must refuse to kill its own node."""
-    printed = run_script(
-        Path(__file__).with_name("lost_machine.py"), module_data_dir, environment={"PYTHONPATH": str(REPOSITORY)}
-    )
+    script = Path(__file__).with_name("lost_machine.py")
+    printed = run_script(script, module_data_dir, environment={"PYTHONPATH": str(REPOSITORY)}, timeout_s=PATIENCE_S)
     saw = json.loads(printed.split("SAW ")[1].splitlines()[0])
     assert saw == {
         "its own node was spared": True,
