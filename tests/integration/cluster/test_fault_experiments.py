@@ -155,7 +155,7 @@ def test_ten_lines_of_an_example_draw_their_figure(name: str, drawn: str, expect
     program = f"{example}\nimport json\naxes = plt.gca()\nprint(json.dumps({drawn}))"
     environment = joining_environment() | {"RAFT_ACTORS_HOME": str(tmp_path)}
     (store,) = re.findall(r'kv\.start\("(\w+)"', example)
-    with shutting_down(store):  # after a failure, its members would slow all later tests down
+    with shutting_down(store):  # a failed example would leave its store running, and slow later tests
         printed = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=environment, text=True)
     assert json.loads(printed.splitlines()[-1]) == expected
 

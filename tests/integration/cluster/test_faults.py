@@ -574,7 +574,6 @@ def left_behind(injector: Faults, client: kv.Client) -> tuple[int, int]:
     return behind, ended
 
 
-@pytest.mark.slow
 @pytest.mark.quick
 def test_a_follower_catches_up_although_the_snapshots_sender_dies(injector: Faults, c1: kv.Client) -> None:
     """The sender dies after answering, before its bytes are fetched. The follower must request a snapshot again."""

@@ -216,12 +216,11 @@ def test_a_quick_repeat_passes_a_half_open_connection(
         assert far.link()._is_in_doubt
 
 
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.slow
-def test_a_deletion_fails_a_writer_and_the_client_finds_the_next_stores_port(
+def test_a_writer_fails_at_a_deletion_and_its_client_finds_the_port_of_the_next_store(
     group_name: str, data_dir: str, ray_calls: mock.Mock
 ) -> None:
-    with kv.start(group_name, members=1, data_dir=data_dir) as store, ThreadPoolExecutor(1) as thread:
+    with ThreadPoolExecutor(1) as thread, kv.start(group_name, members=1, data_dir=data_dir) as store:
         (old := Appender(store, ray_calls)).await_fast_path()
         writing = thread.submit(old.append, 1_000_000)
         kv.shutdown(group_name, delete_data=True)
@@ -233,6 +232,7 @@ def test_a_deletion_fails_a_writer_and_the_client_finds_the_next_stores_port(
         assert store.get(old.key) is None
 
 
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_is_rejected_and_leaves_its_parents_connection_intact(far: Appender) -> None:
     def call_in_child() -> None:
         with pytest.raises(kv.errors.UnsupportedEnvironment, match="forked"):

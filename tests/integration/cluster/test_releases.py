@@ -214,7 +214,7 @@ def test_the_manuals_steps_upgrade_durable_actors_and_find_a_forgotten_one(
 
         found = cluster.run(ACTORS + AFTER_THE_UPGRADE)
         assert "across_jobs=True" in found["unasked"]
-        if old_release == "4.0.0":  # its client speaks today's protocol, so the call commits
+        if old_release == "4.0.0":  # its client uses the same protocol, so the call commits
             assert (found["forgotten"], found["counts"]) == (2, [2, 2, 3])
         else:
             # A process that cannot import an actor's class passes no argument by position, and modules have moved.

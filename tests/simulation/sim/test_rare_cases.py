@@ -170,6 +170,6 @@ def test_heartbeats_are_answered_during_every_kind_of_write() -> None:
         filing_us=(20, 100),
         hoarders=(),
         in_parallel=3,
-        lease_reads=1.0,
+        lease_reads=0.9,
         rates=(RATE_ONE,) * 3,
     )
