@@ -79,7 +79,8 @@ class TestCuts:
             "signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))\n"
             "with CutDisk(Make(block_bytes=4096, options='data=ordered')) as disk:\n"
             "    print(disk.path, flush=True)\n"
-            "    time.sleep(60)\n"
+            # If a signal arrives just before a sleep begins, Python runs its handler only after that sleep.
+            "    for _ in range(1200): time.sleep(0.05)\n"
         )
         around = {**os.environ, "TMPDIR": str(tmp_path)}
         with subprocess.Popen(
