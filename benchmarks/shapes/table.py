@@ -63,8 +63,8 @@ class Shape:
         elif self.store == "slow":
             where = "with 5 ms between members"
         if load.coroutines:
-            label_suffix = " of one key" if load.is_one_key else ""
-            return f"{load.coroutines:,} coroutines {where}: {what}{label_suffix}"
+            description = f"{load.coroutines:,} coroutines {where}: {what}"
+            return f"{description} of one key" if load.is_one_key else description
         return f"{load.processes} process{'es' if load.processes > 1 else ''} {where}: {what}"
 
 

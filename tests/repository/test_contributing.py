@@ -51,6 +51,6 @@ def test_ci_runs_the_readmes_test_command_and_fails_with_any_of_its_steps(tmp_pa
 
     assert exit_code(failing="") == 0
     steps = (tmp_path / "steps").read_text().splitlines()
-    left_out = re.findall(r"WITHOUT\+?=(\S+)", " ".join(steps))
-    assert {"lint", "docs", "test", "test-rest", "test-replay", *left_out} <= {step.split()[0] for step in steps}
+    targets = {step.split()[0] for step in steps}
+    assert {"lint", "docs", "test", "test-rest", "part-cpu-only", "part-long-on-ray", "test-replay"} <= targets
     assert [step for step in steps if exit_code(failing=step) == 0] == []

@@ -115,7 +115,7 @@ def test_a_cancellation_ends_the_fences_of_a_task(store: kv.Client, connect: Any
         while True:
             time.sleep(0.01)
 
-    def run(number: int) -> None:
+    def run_or_cancel(number: int) -> None:
         ref = task.remote(number)
         eventually(lambda: ray.wait([ref], timeout=0)[0] or store.get(f"waiting/{number}"))
         ray.cancel(ref)
@@ -123,7 +123,7 @@ def test_a_cancellation_ends_the_fences_of_a_task(store: kv.Client, connect: Any
             get(ref)
 
     for number in range(10):
-        run(number)
+        run_or_cancel(number)
     assert (store.get("waiting/0"), store.get("after a cancellation")) == (True, True)
 
 

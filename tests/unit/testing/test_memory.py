@@ -98,7 +98,7 @@ def test_a_client_never_reaches_the_next_tests_store() -> None:
 def test_every_store_is_empty_beside_a_thread_that_keeps_connecting(request: pytest.FixtureRequest) -> None:
     """A client that connected while a store ended used to leave its sender open, for all later stores of that name."""
     request.addfinalizer(functools.partial(sys.setswitchinterval, sys.getswitchinterval()))
-    sys.setswitchinterval(0.0002)  # or the busy thread would run for 5 ms at each wait of this one
+    sys.setswitchinterval(0.0002)  # by default, the reading thread would keep the GIL for 5 ms at a time
     stop = threading.Event()
 
     def keep_reading() -> None:

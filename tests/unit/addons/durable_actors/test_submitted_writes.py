@@ -31,7 +31,7 @@ def test_a_retry_repeats_the_write(rig: DurableRig, options: dict[str, Any]) -> 
     store, saver = kv.connect(), Saver()
     rig.processes[-1].has_own_process = True
     store.put("results", "no list")
-    with pytest.raises(TypeMismatch, match="nobody has read"):
+    with pytest.raises(TypeMismatch, match="a submitted write whose future nobody has read"):
         attempt()
     store.delete("results")
     attempt()
@@ -54,7 +54,7 @@ def test_a_retry_of_a_resumable_generator_does_not_hide_the_failure(rig: Durable
     store, saver = kv.connect(), Saver()
     rig.processes[-1].has_own_process = True
     store.put("results", "no list")
-    with pytest.raises(TypeMismatch, match="nobody has read"):
+    with pytest.raises(TypeMismatch, match="a submitted write whose future nobody has read"):
         attempt()
     store.delete("results")
     with pytest.raises(kv.Interrupted):
